@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import msgspec
 
 from kvstore.client.address import parse_url
-from kvstore.client.clock import monotonic
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
 from kvstore.client.system_slot import SystemSlot
 from kvstore.client.transport.streams import StreamTransport
@@ -19,6 +18,7 @@ from kvstore.cluster.records import VERSION_BYTES, decode_record
 from kvstore.cluster.topology.system_slot import TOKENS_KEY
 from kvstore.errors import AuthError, OutcomeUnknown, Unavailable
 from kvstore.security.tokens import TokenList, decode_tokens, encode_tokens
+from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import Response
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ import threading
 import time
 from typing import Final
 
-from kvstore.client.clock import monotonic
+from kvstore.system.clock import monotonic
 from kvstore.system.forks import after_fork_in_child
 
 READ_PAUSE_S: Final = 0.000_05

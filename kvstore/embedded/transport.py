@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore.client import InProcessTransport
-from kvstore.client.clock import monotonic
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
 from kvstore.client.transport.epochs import ConnectionEpoch
 from kvstore.cluster.operations import Get, Scan, Write, results_of
@@ -25,6 +24,7 @@ from kvstore.embedded.lifecycle import EmbeddedNode
 from kvstore.embedded.read_pauses import pauses
 from kvstore.embedded.thread import CallTimedOut, Stopped
 from kvstore.node.tasks import report_fault
+from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvstore.client import connect, connect_async
-from kvstore.client.clock import monotonic
 from kvstore.client.exchange import Send
 from kvstore.client.transport.silence import UNRESPONSIVE_AFTER_S
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.errors import DeadlineExceeded
+from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import RouteQuery, Routes
 from tests.support.fake_cluster import FakeCluster
 from tests.support.long_link import LongLink

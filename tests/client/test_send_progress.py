@@ -11,11 +11,11 @@ from itertools import count
 import pytest
 import uvloop
 
-from kvstore.client.clock import monotonic
 from kvstore.client.credentials import ClientCredentials
 from kvstore.client.exchange import Broken, Send, TimedOut
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.operations import Put
+from kvstore.system.clock import monotonic
 from kvstore.wire.frames import FrameDecoder, encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, Hello, Request, Response, Welcome
 from tests.support.waiting import WAIT_S, until

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from kvstore.client import clock as client_clock
+from kvstore.system import clock as system_clock
 
 
 @contextmanager
@@ -29,13 +29,13 @@ def replaced_clocks(replacement):
                 "clock_gettime",
                 lambda clock: boot_ns() / 1e9 if clock == time.CLOCK_BOOTTIME else gettime(clock),
             )
-        _set_client_clock(time.monotonic)
+        _set_system_clock(time.monotonic)
         try:
             yield
         finally:
-            _set_client_clock(monotonic)
+            _set_system_clock(monotonic)
 
 
-def _set_client_clock(monotonic):
+def _set_system_clock(monotonic):
     """Change the function inside the client's clock, which ignores changes of `time` on purpose."""
-    client_clock.monotonic.__setstate__((monotonic, (), {}, None))
+    system_clock.monotonic.__setstate__((monotonic, (), {}, None))

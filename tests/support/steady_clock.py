@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from kvstore.client import clock as client_clock
+from kvstore.system import clock as system_clock
 from tests.support.clocks import replaced_clocks
 
 TICK_S = 0.005
@@ -91,8 +91,8 @@ def _result(future, timeout=None):
     """`Future.result` with its timeout on the steady clock. The embedded store waits only once."""
     if timeout is None:
         return _real_result(future)
-    deadline = client_clock.monotonic() + timeout
-    while not future.done() and (left_s := deadline - client_clock.monotonic()) > 0:
+    deadline = system_clock.monotonic() + timeout
+    while not future.done() and (left_s := deadline - system_clock.monotonic()) > 0:
         with suppress(TimeoutError):
             future.exception(left_s)
     return _real_result(future, 0)

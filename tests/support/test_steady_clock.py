@@ -7,8 +7,8 @@ from threading import Timer
 
 import pytest
 
-from kvstore.client.clock import monotonic
 from kvstore.recipes.clock import boot_time
+from kvstore.system.clock import monotonic
 from tests.support.steady_clock import steady_clock  # noqa: F401
 from tests.support.waiting import wait_for
 

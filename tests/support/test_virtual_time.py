@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from kvstore.client.clock import monotonic
 from kvstore.node.clock import SystemClock
 from kvstore.recipes.clock import boot_time
+from kvstore.system.clock import monotonic
 from tests.support.virtual_time import VirtualTimeLoop, to_virtual_thread
 from tests.support.waiting import WAIT_S
 

@@ -12,7 +12,6 @@ import socket
 import ssl
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.clock import monotonic
 from kvstore.client.transport.names import resolve
 from kvstore.client.transport.polling import READABLE, WRITABLE
 from kvstore.client.transport.silence import UNRESPONSIVE_AFTER_S
@@ -20,6 +19,7 @@ from kvstore.client.transport.tls_socket import secure
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
 from kvstore.errors import error_text
+from kvstore.system.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator

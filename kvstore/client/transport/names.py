@@ -26,7 +26,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.client.clock import monotonic
+from kvstore.system.clock import monotonic
 from kvstore.system.forks import after_fork_in_child
 
 if TYPE_CHECKING:

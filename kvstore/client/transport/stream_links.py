@@ -11,9 +11,9 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from kvstore.client.clock import monotonic
 from kvstore.client.exchange import LinkLost
 from kvstore.common.tasks import start_vital
+from kvstore.system.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
