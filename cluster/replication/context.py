@@ -15,6 +15,7 @@ from kvstore.cluster.replication.leaders import Leaders
 from kvstore.cluster.replication.outputs import Outputs
 from kvstore.cluster.replication.retention import Retention
 from kvstore.cluster.replication.space import Disks
+from kvstore.cluster.replication.speeds import Speeds
 from kvstore.cluster.replication.throttle import Throttle
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class Context:
         "retention",
         "retiring",
         "scan_work_bytes",
+        "speeds",
         "store",
         "throttle",
         "unix_ms",
@@ -79,6 +81,7 @@ class Context:
         """Set during a snapshot, which suspends client writes and transaction steps (R30)."""
         self.leaders = Leaders(self.reachable)
         self.connectivity = Connectivity(self.reachable)
+        self.speeds = Speeds(self.reachable)
         self.disks = Disks(me, self.reachable)
         self.retention = Retention(me)
         self.id_indexes = IdIndexes(store)

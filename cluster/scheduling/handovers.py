@@ -32,7 +32,11 @@ HANDOVER_CHECKS_MAX = 256
 """Maximum number of planned handovers that one tick checks."""
 
 HANDOVER_TIMEOUT_MS = 1_000
-"""A handover is cancelled if the successor has not taken over within this time."""
+"""A handover is cancelled if the successor has not taken over within this time, plus the time for
+`HANDOVER_STEPS` commits (R37)."""
+
+HANDOVER_STEPS = 2
+"""The writes in flight become durable, and then the successor's promise."""
 
 
 class Handovers:
@@ -162,9 +166,13 @@ class Handovers:
             assert slot is not None
             if not isinstance(slot.role, Primary) or slot.role.handing_to is None:
                 del self.active[number]
-            elif now_ms - since_ms > HANDOVER_TIMEOUT_MS:
+            elif now_ms - since_ms > self._timeout_ms(slot):
                 slot.role.durable.pop(slot.role.handing_to, None)  # its disk may be an old copy
                 self._cancel(slot, slot.role)
+
+    def _timeout_ms(self, slot: Slot) -> int:
+        commit_ms = self._ctx.speeds.commit_ms(slot.config.members)
+        return HANDOVER_TIMEOUT_MS + HANDOVER_STEPS * commit_ms
 
     def _cancel(self, slot: Slot, primary: Primary) -> None:
         del self.active[slot.number]

@@ -52,6 +52,9 @@ class Host(Protocol):
         take over as the primary.
         """
 
+    def commit_ms(self, numbers: Iterable[int]) -> int:
+        """Return the time to allow for the fsyncs of a commit in the slowest of these slots."""
+
     def missing_members(self, number: int) -> tuple[int, int]:
         """Return the number of unreachable members of a slot, and the number of all members."""
 

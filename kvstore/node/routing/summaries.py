@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from kvstore.cluster.replication.connectivity import LinkReport
+    from kvstore.cluster.replication.speeds import SpeedReport
 
 
 def pack_leads(
@@ -23,6 +24,7 @@ def pack_leads(
     *,
     complete: bool,
     links: LinkReport | None = None,
+    speed: SpeedReport | None = None,
 ) -> Leads:
     """Build the `Leads` message, which tells other nodes which slots this node leads.
 
@@ -32,13 +34,14 @@ def pack_leads(
         lost: The slots that this node has stopped leading.
         complete: True if `led` has all slots that this node leads, False if only new ones.
         links: This node's missing connections.
+        speed: This node's measurements of its speed.
     """
     numbers = []
     positions = bytearray()
     for number, position in led:
         numbers.append(number)
         positions += position
-    return Leads(complete, pack_slots(numbers), bytes(positions), pack_slots([*lost]), links)
+    return Leads(complete, pack_slots(numbers), bytes(positions), pack_slots([*lost]), links, speed)
 
 
 def unpack_leads(leads: Leads, slot_count: int) -> tuple[list[tuple[int, bytes]], list[int]]:

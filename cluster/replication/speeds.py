@@ -1,0 +1,85 @@
+"""How long the fsyncs of each node take, as the nodes themselves report it (rule 37).
+
+A timer that waits for fsyncs must allow for their present duration, or on slow disks it would
+abandon the same work for ever. Most of these fsyncs happen on other nodes, so each node reports its
+time to all peers. The time is rounded, so that a report seldom changes, and never for a fast disk.
+
+Reports may be late, and releases up to 0.9 send none. Safety does not depend on them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from collections.abc import Set as AbstractSet
+
+    from kvstore.cluster.ballot import NodeId
+
+FAST_SYNC_MS = 64
+"""The fixed part of each timer covers fsyncs up to this time."""
+
+SYNC_MS_MAX = 8_192
+"""The longest fsync that timers allow for, so that a hung disk keeps no keys locked."""
+
+STEP_SYNCS = 2
+"""A durable step may wait for the running fsync, and then for its own."""
+
+
+class SpeedReport(msgspec.Struct, frozen=True, array_like=True):
+    """A node's own measurements.
+
+    Attributes:
+        sync_ms: The time of its last or running fsync, from `rounded_sync_ms`.
+    """
+
+    sync_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_MS_MAX)] = 0
+
+
+def rounded_sync_ms(sync_ms: int) -> int:
+    """Round an fsync time up to a power of two, at most `SYNC_MS_MAX`; 0 for a fast one.
+
+    >>> [rounded_sync_ms(ms) for ms in (64, 65, 512, 600, 60_000)]
+    [0, 128, 512, 1024, 8192]
+    """
+    return min(1 << (sync_ms - 1).bit_length(), SYNC_MS_MAX) if sync_ms > FAST_SYNC_MS else 0
+
+
+class Speeds:
+    """The last `SpeedReport` of each node, including this one.
+
+    Args:
+        reachable: The nodes that this node can reach now.
+    """
+
+    def __init__(self, reachable: AbstractSet[NodeId]) -> None:
+        self._reachable = reachable
+        self._reports: dict[NodeId, SpeedReport] = {}
+
+    def learn(self, node: NodeId, report: SpeedReport | None) -> None:
+        """Replace a node's report; None removes it."""
+        if report is None:
+            self._reports.pop(node, None)
+        else:
+            self._reports[node] = report
+
+    def step_ms(self, node: NodeId) -> int:
+        """Return the time to allow for one durable step on a node; 0 if it is fast or unknown."""
+        report = self._reports.get(node)
+        return 0 if report is None else STEP_SYNCS * report.sync_ms
+
+    def commit_ms(self, members: Collection[NodeId]) -> int:
+        """Return the time to allow for one durable step on the fastest majority of these members.
+
+        Returns 0 if no majority is reachable, because more time would not help.
+        """
+        times_ms = sorted(self.step_ms(node) for node in members if node in self._reachable)
+        last_needed = len(members) // 2
+        return times_ms[last_needed] if last_needed < len(times_ms) else 0
+
+    def slowest_step_ms(self) -> int:
+        """Return the longest `step_ms` of the reachable nodes, for work that may need any node."""
+        return max(map(self.step_ms, self._reachable))
