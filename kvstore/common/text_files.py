@@ -26,14 +26,16 @@ _BYTE_ORDER_MARKS: Final = (  # UTF-32 first: its mark begins with that of UTF-1
 HEAD_BYTES: Final = 1_024
 """Number of bytes from the beginning of a file that `marked_encoding` needs."""
 
-_CODE_PAGES: Final = (
-    *("windows-1252", "windows-1250", "windows-1251", "windows-1253", "windows-1254"),
+_USUAL_CODE_PAGE: Final = "windows-1252"
+"""Offered even if its words look odd: it is the most common one, and also reads Latin-1."""
+_OTHER_CODE_PAGES: Final = (
+    *("windows-1250", "windows-1251", "windows-1253", "windows-1254"),
     *("shift_jis", "gb18030", "big5", "euc_kr", "mac_roman", "cp850"),
 )
 _PLAUSIBLE_SYMBOLS: Final = frozenset("°±²³¹¼½¾×÷®©™")
 """Symbols that are plausible in ordinary text, as in 21 °C, m² and Acme®. Currency symbols are
 recognised by their Unicode category instead."""
-_READINGS_MAX: Final = 5
+_READINGS_MAX: Final = 6
 _WORDS_MAX: Final = 4
 _WORD: Final = re.compile(rb"[\w.'\x80-\xff-]+")
 _WORD_BYTES_MAX: Final = 100
@@ -150,8 +152,8 @@ def readings(data: bytes) -> dict[str, str]:
     invalid_bytes = len(data) - len(valid.encode())
     if 2 * non_ascii_count > invalid_bytes:
         return {"utf-8": ", ".join(word.decode(errors="replace") for word in words)}
-    found: dict[str, str] = {}
-    for encoding in _CODE_PAGES:
+    found = {_USUAL_CODE_PAGE: b", ".join(words).decode(_USUAL_CODE_PAGE, errors="replace")}
+    for encoding in _OTHER_CODE_PAGES:
         try:
             texts = [word.decode(encoding) for word in words]
         except UnicodeDecodeError:

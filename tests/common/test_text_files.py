@@ -58,6 +58,7 @@ def test_the_first_wrong_line_is_found_anywhere() -> None:
     ("text", "encoding"),
     [
         ("Zoë, Jürgen, –, €", "windows-1252"),
+        ("\u00b4s-Gravenhage, Besançon", "windows-1252"),
         ("Łódź, Škoda", "windows-1250"),
         ("имя, Ада", "windows-1251"),
         ("名前, 東京", "shift_jis"),
@@ -67,6 +68,10 @@ def test_the_first_wrong_line_is_found_anywhere() -> None:
 )
 def test_the_right_encoding_is_among_the_readings(text: str, encoding: str) -> None:
     assert readings(text.encode(encoding))[encoding] == text
+
+
+def test_a_byte_that_windows_1252_lacks_does_not_hide_it() -> None:
+    assert readings(b"Gen\xe8ve a\x81")["windows-1252"] == "Genève, a\ufffd"
 
 
 def test_a_damaged_byte_does_not_hide_that_a_text_is_utf_8() -> None:
