@@ -13,9 +13,20 @@ Values that are valid UTF-8 are stored as text. DynamoDB's output is recognised 
 from __future__ import annotations
 
 import base64
+import re
 from typing import Any, Final
 
 from kvstore.errors import BadRequest
+
+ETCD_OPENING: Final = re.compile(
+    r"""\s* \{ \s* (?: "count": \s* \d+, \s* )?  # first if the members were sorted
+    "header": \s* \{ [^{}]* \}, \s*
+    "kvs": \s* (?= \[ \s* \{ [^{}]* "create_revision" )""",
+    re.VERBOSE,
+)
+"""Matches a dump of etcd up to its array of entries."""
+ETCD_CLOSING: Final = re.compile(r'(?:,\s*"\w+":\s*"?\w+"?\s*)*\}\s*')
+"""Matches what follows that array, such as ``,"count":3}``."""
 
 _OF_ETCD: Final = {"key", "create_revision", "mod_revision"}
 _OF_CONSUL: Final = {"key", "flags", "value"}
@@ -41,6 +52,11 @@ def entry_of(row: Any) -> Any:
     if row.keys() >= _OF_CONSULS_API:
         return {"key": row["Key"], "value": _decoded(row["Value"] or "")}
     return row
+
+
+def has_etcd_lease(row: Any) -> bool:
+    """Return whether this is a row of etcd that would expire there. A dump does not say when."""
+    return isinstance(row, dict) and bool(row.get("lease")) and row.keys() >= _OF_ETCD
 
 
 def refuse_dynamodb(document: dict[Any, Any]) -> None:

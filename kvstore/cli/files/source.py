@@ -16,6 +16,7 @@ import re
 import stat
 import sys
 import zlib
+from contextlib import contextmanager
 from itertools import chain, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, cast
@@ -43,6 +44,7 @@ _TAR_SIGNATURES: Final = (b"ustar\x00", b"ustar  \x00")
 _TAR_SIGNATURE_OFFSET: Final = 257
 
 _TO_THE_GATEWAY: Final = "`redis-cli --pipe < FILE.aof` sends its commands to `kvstore redis`"
+_PG_ARCHIVE: Final = "is a pg_dump archive: convert it first, with `pg_restore -f FILE.sql FILE`"
 _OTHER_FILES: Final = {
     _GZIP_SIGNATURE: "is compressed twice: unpack it first, for example with gunzip",
     b"BZh": "is compressed: unpack it first, for example with bunzip2",
@@ -52,6 +54,8 @@ _OTHER_FILES: Final = {
     b"\xd0\xcf\x11\xe0": "is an old Excel file: save the sheet as CSV",
     b"PAR1": "is a Parquet file: convert it to CSV or JSON lines",
     b"SQLite format 3\x00": "is an SQLite database: export a table as CSV",
+    b"PGDMP\x01": _PG_ARCHIVE,
+    b"toc.dat\x00": _PG_ARCHIVE,  # the first member of its tar format
     b"REDIS00": (
         "is a Redis snapshot: have Redis load it and write an append-only file (`CONFIG SET "
         f"aof-use-rdb-preamble no appendonly yes`); then {_TO_THE_GATEWAY}"
@@ -140,12 +144,13 @@ class Source(io.RawIOBase):
             BadRequest: The encoding is not certain, or does not exist.
         """
         encoding = marked_encoding(self.head()) or encoding or self._find_encoding()
-        try:
-            return io.TextIOWrapper(
-                self.buffered, encoding, errors="surrogateescape", newline="", line_buffering=False
-            )
-        except LookupError:
-            raise BadRequest(f"--encoding: there is no text encoding {encoding!r}") from None
+        return _as_text(self.buffered, encoding)
+
+    @contextmanager
+    def separate_text(self, encoding: str) -> Iterator[io.TextIOWrapper]:
+        """Open a regular file as text once more, to check it before anything is stored."""
+        with self._reopen() as file, _as_text(file, encoding) as text:
+            yield text
 
     def _find_encoding(self) -> str:
         """Return the text encoding of the input.
@@ -235,6 +240,13 @@ def _open_file(path: str) -> Source:
         raise BadRequest(f"cannot read {path}: {error.strerror}") from error
     status = os.fstat(file.fileno())
     return Source(file, path, status if stat.S_ISREG(status.st_mode) else None)
+
+
+def _as_text(file: IO[bytes], encoding: str) -> io.TextIOWrapper:
+    try:
+        return io.TextIOWrapper(file, encoding, errors="surrogateescape", newline="")
+    except LookupError:
+        raise BadRequest(f"--encoding: there is no text encoding {encoding!r}") from None
 
 
 def _suffix(name: str) -> str:

@@ -1,0 +1,75 @@
+"""Leases and long files from ``etcdctl get -w json``."""
+
+import base64
+import io
+import json
+
+import pytest
+
+from kvstore.cli.files.reading import Options, read_rows
+from kvstore.cli.files.rows import Shape
+from kvstore.cli.files.source import Source, open_source
+from kvstore.errors import BadRequest
+from tests.cli.test_load_files import read
+
+VALUES = {f"/{number}": "x" * 5_000 for number in range(200)}
+
+
+@pytest.fixture(autouse=True)
+def low_limits(monkeypatch):
+    monkeypatch.setattr("kvstore.cli.files.json_rows.ROW_BYTES_MAX", 10_000)
+    monkeypatch.setattr("kvstore.cli.files.json_rows._OBJECT_CHARS_MAX", 80_000)
+
+
+def entry(key, value, **more):
+    key, value = (base64.b64encode(text.encode()).decode() for text in (key, value))
+    return {"key": key, "create_revision": 2, "mod_revision": 2, "value": value, **more}
+
+
+def export(entries, **layout):
+    return json.dumps({"header": {"revision": 2}, "kvs": entries, "count": len(entries)}, **layout)
+
+
+def long_export(**layout):
+    return export([entry(*pair) for pair in VALUES.items()], **layout)
+
+
+@pytest.mark.parametrize("size", [1, 5_000])
+@pytest.mark.parametrize("write", [export, json.dumps])
+def test_a_remark_counts_the_keys_with_a_lease(write, size):
+    entries = [entry(f"/{lease}", "x" * size, lease=lease) for lease in (0, 7, 2**62)]
+    notes = []
+    good, _ = read(write([*entries, entry("/limit", "5")]), notes=notes)
+    assert len(good) == 4
+    assert "2 keys with a lease" in notes[-1]
+
+
+@pytest.mark.parametrize("layout", [{"separators": ",:"}, {"indent": 2}, {"sort_keys": True}])
+def test_an_export_may_be_longer_than_any_other_object(layout):
+    notes = []
+    assert read(long_export(**layout), notes=notes) == (VALUES, {})
+    assert notes == ["the rows are in 'kvs'; the other fields are not stored"]
+
+
+def test_entries_are_passed_on_while_the_export_is_read():
+    source = Source(io.BytesIO(long_export().encode()), "stdin")
+    sizes = [len(rows) for rows in read_rows(source, Shape(), Options(), [].append)]
+    assert sum(sizes) == len(VALUES)
+    assert max(sizes) < len(VALUES) / 3
+
+
+@pytest.mark.parametrize(("end", "extra"), [(-1, ""), (-15, ""), (-3_000, ""), (None, "{}")])
+def test_a_damaged_file_is_refused_and_a_damaged_pipe_is_reported(end, extra, tmp_path):
+    text = long_export()[:end] + extra
+    path = tmp_path / "etcd.json"
+    path.write_text(text)
+    with open_source(str(path)) as source, pytest.raises(BadRequest, match="nothing was stored"):
+        read_rows(source, Shape(), Options(), [].append)
+    good, bad = read(text)
+    assert good.items() <= VALUES.items()
+    assert len(bad) == 1
+
+
+def test_another_long_object_is_refused_with_advice():
+    with pytest.raises(BadRequest, match="one row per line"):
+        read(long_export().replace("kvs", "results"))
