@@ -125,7 +125,7 @@ def restore(
         if dry_run:
             job = _dry_run(Reader(place, found), client, choice, surplus, output)
         elif surplus is None or _confirm(surplus, choice.target, is_sure=yes):
-            job = Restoring(place, found, client, choice)
+            job = Restoring(place, found, client, choice, surplus.now_ms if surplus else None)
             _restore(job, found)
             if surplus is not None and job.damage:
                 warn("nothing was deleted, because the backup is damaged")
@@ -172,7 +172,7 @@ def _dry_run(
 
     name = reader.backup.name
     with temporary_database() as database:
-        preview = Preview(database, reader, client, choice)
+        preview = Preview(database, reader, client, choice, surplus.now_ms if surplus else None)
         with Bar(stderr_console(), "finding existing keys", 1.0, "slot") as bar:
             preview.list_cluster(slot_count_of(client), partial(bar.advance, 1))
         with Bar(stderr_console(), f"reading {name}", 1.0) as bar:

@@ -61,7 +61,9 @@ def report_skipped(counts: Counter[str], choice: Choice) -> None:
     kept = counts["kept"]
     if kept and choice.replace:
         click.echo(
-            f"lock fences left unchanged, because they must never decrease: {kept:,}", err=True
+            "queue counters and lock fences left unchanged, because they must never decrease: "
+            f"{kept:,}",
+            err=True,
         )
     elif kept:
         keys = counted(kept, "key exists and was", "keys exist and were")
