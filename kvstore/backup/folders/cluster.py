@@ -72,6 +72,13 @@ class ClusterFolder:
             if cursor is None:
                 return
 
+    def first_missing(self, names: Iterable[str]) -> str | None:
+        """Return the first of these files, in sorted order, that does not exist; or None."""
+        missing = set(names)
+        for folder in {name[: name.rfind("/") + 1] for name in missing}:
+            missing.difference_update(self.iter_names(folder))
+        return min(missing, default=None)
+
     def read(self, name: str) -> bytes:
         """Return the content of a file."""
         with self.open(name) as file:

@@ -47,6 +47,10 @@ class LocalFolder:
         with suppress(FileNotFoundError), os.scandir(self._path / folder) as entries:
             yield from (folder + entry.name for entry in entries if not entry.is_dir())
 
+    def first_missing(self, names: Iterable[str]) -> str | None:
+        """Return the first of these files, in sorted order, that does not exist; or None."""
+        return min((name for name in names if not (self._path / name).exists()), default=None)
+
     def read(self, name: str) -> bytes:
         """Return the content of a file."""
         return (self._path / name).read_bytes()

@@ -66,6 +66,9 @@ class BackupFolder(Protocol):
     def iter_names(self, folder: str) -> Iterator[str]:
         """Like `names`, without holding them all. They come in any order, and may repeat."""
 
+    def first_missing(self, names: Iterable[str]) -> str | None:
+        """Return the first of these files, in sorted order, that does not exist; or None."""
+
     def read(self, name: str) -> bytes:
         """Return the content of a file.
 

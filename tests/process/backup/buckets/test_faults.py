@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
 import socket
 import sys
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 
+import psutil
 import pytest
 
 import kvstore
@@ -22,6 +24,7 @@ from tests.support.s3_server import (
     SECRET,
     S3Server,
 )
+from tests.support.waiting import WAIT_S, until
 
 pytestmark = [
     pytest.mark.long,
@@ -225,6 +228,43 @@ def test_a_hanging_credential_process_is_run_again(key_file, bucket, monkeypatch
             watched.call("put_object", "b")
         assert "have not arrived within 3 s" in warnings[0]
         assert [*watched.names("")] == ["a", "b"]
+
+
+@pytest.mark.parametrize("has_role", [False, True])
+def test_a_credential_process_and_its_child_end_with_the_deadline(key_file, tmp_path, has_role):
+    from kvstore.backup.folders.s3_credentials import GuardedSession
+
+    def is_running(pid):
+        with suppress(psutil.NoSuchProcess):
+            return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
+
+    async def give_up(fetch):
+        fetching = asyncio.create_task(fetch())
+        await until(pids.read_text, "the process has started")
+        fetching.cancel()
+        await asyncio.wait([fetching])
+        await until(lambda: not any(map(is_running, pids.read_text().split())), "both have ended")
+
+    pids = tmp_path / "pids"
+    pids.touch()
+    role = "role_arn = arn:aws:iam::000000000000:role/r\nsource_profile = user\n[profile user]\n"
+    # The output exceeds a pipe's capacity, so the ids appear only once it is being read.
+    script = f"head -c 1000000 /dev/zero; sleep {2 * WAIT_S} & echo $$ $! > {pids}; wait"
+    (tmp_path / "config").write_text(
+        f"[default]\n{role if has_role else ''}credential_process = sh -c '{script}'\n"
+    )
+    asyncio.run(GuardedSession(give_up).get_credentials())
+
+
+@pytest.mark.parametrize("denied", ["?uploads", "uploadId=", "If-Match"])
+def test_a_denied_optional_request_starts_no_new_login(proxy, bucket, new_folder, denied):
+    bucket.call("create_multipart_upload", "pieces/" + 64 * "a")
+    proxy.requests.clear()
+    proxy.intercept = lambda request: denied in str(request) and DENIED
+    folder = new_folder()
+    with folder.locked():
+        assert any(map(proxy.intercept, proxy.requests))
+    assert folder._bucket.credential_reloads == 0
 
 
 def test_credentials_that_stay_refused_end_the_retries(proxy, bucket, monkeypatch):
