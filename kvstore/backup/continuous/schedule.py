@@ -25,6 +25,10 @@ BASE_INTERVAL_S_MIN: Final = 3_600
 POINTS_PER_BASE: Final = 8_640
 CHANGED_BYTES_MIN: Final = 64 << 20
 
+FILE_CHECK_INTERVALS: Final = 350
+FILE_CHECK_S_MAX: Final = 3_500
+"""With the time for the check itself, a deleted file is found within 360 intervals and an hour."""
+
 FREE_CHAINS: Final = 3
 CHAIN_WAIT_S_MIN: Final = 60
 CHAIN_WAIT_S_MAX: Final = 7_200
@@ -42,6 +46,15 @@ def pause_s(every_s: float, took_s: float, failures: int) -> float:
     if failures:
         return _doubled(min(every_s, RETRY_S_MIN), failures - 1, RETRY_S_MAX)
     return max(every_s - took_s, min(took_s, COLLECTION_S))
+
+
+def file_check_s(every_s: float) -> float:
+    """Return the time between two checks for deleted files.
+
+    >>> file_check_s(1), file_check_s(10), file_check_s(DAY_S)
+    (350, 3500, 3500)
+    """
+    return min(FILE_CHECK_INTERVALS * every_s, FILE_CHECK_S_MAX)
 
 
 def is_base_due(age_s: float, points: int, changed_bytes: int, base_bytes: int | None) -> bool:

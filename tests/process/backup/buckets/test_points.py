@@ -76,3 +76,21 @@ def test_an_aborted_upload_is_repeated(proxy, bucket, node_url, node_db):
         proxy.intercept = lambda each: "uploadId" in each.path and s3_error(404, "NoSuchUpload")
         rounds.run(fail_and_stop())
     assert any("NoSuchUpload" in line for line in rounds.said)
+
+
+def test_one_listing_checks_the_files_of_an_idle_backup(
+    proxy, bucket, run, node_url, node_db, monkeypatch
+):
+    monkeypatch.setattr(schedule, "FILE_CHECK_S_MAX", 0)
+    with taking_rounds(node_url, bucket) as rounds:
+        rounds.take()
+        node_db.put("large", bytes(1_100_000))
+        rounds.take()
+        proxy.requests.clear()
+        rounds.run(rounds.writer._check_files())
+        assert len([each for each in proxy.requests if "lock" not in each.path]) == 1
+        piece = max(bucket.names("pieces/"))
+        bucket.call("delete_object", piece)
+        rounds.take()
+    assert any(f"{piece} was deleted" in line for line in rounds.said)
+    assert content_at(str(bucket)) == content_of(node_db)
