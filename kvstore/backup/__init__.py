@@ -8,6 +8,7 @@ From the operations down to the storage::
     preview, redis_keys      count what a restore would change; find renamed Redis collections
     checking, opened         verify a backup; use it as a read-only store
     timeline, key_states     list what changed from each point to the next
+    changed_keys             sort the keys that one point changes
     lost_values              the error for large values that the store cannot read
     reader                   the rows and large values of one backup
     overlay                  a point as a backup: its base with the later changes

@@ -20,7 +20,7 @@ from kvstore.cluster.records import FLAGS_AT, RECORD_HEAD_BYTES, expires_at_ms, 
 from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from kvstore.backup.formats.deltas import Delta
     from kvstore.backup.formats.encoding import Row
@@ -57,6 +57,8 @@ class KeyStates:
         self._counts = Counter[str]()
         self.last_record = b""
         """The record that was applied last, which is of use if the range is a single key."""
+        self.on_change: Callable[[bytes, str], None] | None = None
+        """Called with the key and the kind of each change that is counted."""
 
     @contextmanager
     def next_point(self, taken_ms: int) -> Iterator[Counter[str]]:
@@ -68,7 +70,7 @@ class KeyStates:
         yield self._counts
         for fingerprint, slot, key in crossing:
             if self._slots[slot].get(key) == fingerprint:  # otherwise its row has been counted
-                self._counts["expired" if self._then_ms < self._now_ms else "created"] += 1
+                self._count(key, "expired" if self._then_ms < self._now_ms else "created")
 
     def apply(self, delta: Delta) -> None:
         """Apply the rows of a delta that are in the range."""
@@ -108,19 +110,24 @@ class KeyStates:
                 if new >> _HASH_BITS > self._now_ms:
                     heapq.heappush(self._expiring, (new, slot, key))
             self._size += (old is None) - (new is None)
-            self._count(old, new)
+            self._compare(key, old, new)
         if self._size > KEYS_MAX:
             raise BadRequest(
                 f"over {KEYS_MAX:,} keys have this prefix, which is too many to compare in memory: "
                 "choose a longer prefix"
             )
 
-    def _count(self, old: int | None, new: int | None) -> None:
+    def _compare(self, key: bytes, old: int | None, new: int | None) -> None:
         existed = _exists(old, self._then_ms)
         if _exists(new, self._now_ms):
-            self._counts["changed" if existed else "created"] += 1
+            self._count(key, "changed" if existed else "created")
         elif existed:
-            self._counts["deleted" if _exists(old, self._now_ms) else "expired"] += 1
+            self._count(key, "deleted" if _exists(old, self._now_ms) else "expired")
+
+    def _count(self, key: bytes, kind: str) -> None:
+        self._counts[kind] += 1
+        if self.on_change is not None:
+            self.on_change(key, kind)
 
     def _crossing_expiry(self) -> set[_Expiring]:
         """Return the keys that expire between the two points, unless they change."""

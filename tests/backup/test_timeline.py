@@ -18,7 +18,7 @@ from kvstore.cli.backups import history as command
 from kvstore.cli.files import dump
 from kvstore.cluster.records import encode_record
 from kvstore.errors import BadRequest, CorruptValue, SetupError
-from kvstore.values.codec import pack_value
+from kvstore.values.codec import check_key, pack_value
 from tests.backup.test_history import Points, time_at
 from tests.support.cluster_processes import command_here
 from tests.support.points import taking_rounds
@@ -43,16 +43,18 @@ def opened(path, number, prefix):
 
 
 def differences(path, last, prefix):
-    """Return the counts of each point that differs from the previous one, by opening both."""
+    """Return each point's changed keys with their kinds of change, by opening all points."""
     states = [opened(path, number, prefix) for number in range(1, last + 1)]
     found = {}
     for number, ((old, _), (new, now)) in enumerate(pairwise(states), 2):
-        kinds = ["changed" if key in old else "created" for key in new if old.get(key) != new[key]]
+        kinds = {
+            key: "changed" if key in old else "created" for key in new if old.get(key) != new[key]
+        }
         for key in old.keys() - new.keys():
             expires_at = old[key].expires_at
-            kinds.append("expired" if expires_at and expires_at <= now else "deleted")
+            kinds[key] = "expired" if expires_at and expires_at <= now else "deleted"
         if kinds:
-            found[number] = Counter(kinds)
+            found[number] = kinds
     return found
 
 
@@ -91,17 +93,27 @@ def write_random_points(folder, chance, count):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
-def test_counts_equal_the_differences_between_opened_points(tmp_path, seed):
+def test_counts_and_names_equal_the_differences_between_opened_points(tmp_path, seed):
     chance = random.Random(seed)
     write_random_points(Points(tmp_path), chance, 30)
     expected = differences(tmp_path, 30, "p:")
     found = [*kvstore.history(tmp_path, prefix="p:")]
-    assert {each.point: counts_of(each) for each in found} == expected
+    assert {each.point: counts_of(each) for each in found} == {
+        point: Counter(kinds.values()) for point, kinds in expected.items()
+    }
+    named = [*kvstore.history(tmp_path, prefix="p:", keys=True)]
+    assert [(each.point, each.key, each.change, counts_of(each)) for each in named] == [
+        (point, key, kinds[key], {kinds[key]: 1})
+        for point, kinds in expected.items()
+        for key in sorted(kinds, key=check_key)
+    ]
     assert all(each.before == each.point - 1 for each in found)
 
     since, until = sorted(chance.sample(range(1, 31), 2))
     part = kvstore.history(tmp_path, prefix="p:", since=since, until=until)
     assert [*part] == [each for each in found if since <= each.point <= until]
+    part = kvstore.history(tmp_path, prefix="p:", keys=True, since=since, until=until)
+    assert [*part] == [each for each in named if since <= each.point <= until]
 
     values = {each.point: each.entry for each in kvstore.history(tmp_path, "p:1")}
     entry = None
@@ -195,6 +207,7 @@ def test_a_period_outside_the_backup_gets_a_warning(folder, tmp_path, caplog, pe
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
+        ({"key": "k", "keys": True}, "requires a prefix"),
         ({}, "either a key or a prefix"),
         ({"key": "k", "prefix": "k"}, "either a key or a prefix"),
         ({"key": "k", "since": datetime.fromisoformat("2026-01-01")}, "with a zone"),
@@ -267,6 +280,32 @@ def test_the_tables_cannot_control_a_terminal(tmp_path):
     nothing = run("history", tmp_path, "\x1b")
     assert (nothing.returncode, nothing.stdout) == (1, "")
     assert r"'\x1b'" in nothing.stderr
+
+
+def test_odd_keys_take_one_row_and_are_written_as_in_a_scan(tmp_path):
+    folder = Points(tmp_path)
+    folder.add(10, base=[[(b"z", record(0))]])
+    folder.add(20, Delta(rows={0: dict.fromkeys([b"k\xe4", b"k ", b"k\r\n\x1b"], record(1))}))
+    words = "history", tmp_path, "--prefix", "k", "--keys"
+    assert run(*words).stdout.splitlines() == [
+        "POINT    TIME                      BEFORE   GAP  CHANGE   KEY",
+        r"2        1970-01-01T00:00:20.000Z  1        -    created  k\r\n\x1b",
+        "2        1970-01-01T00:00:20.000Z  1        -    created  k ",
+        r"2        1970-01-01T00:00:20.000Z  1        -    created  b'k\xe4'",
+    ]
+    named, scanned = (
+        [json.loads(line)["key"] for line in run(*each, "-o", "json").stdout.splitlines()]
+        for each in (words, ("scan", "k", "--backup", tmp_path))
+    )
+    assert len(named) == 3
+    assert named == scanned
+
+
+def test_keys_are_printed_before_later_points_are_read(folder, tmp_path):
+    (tmp_path / folder.deltas[3]).write_bytes(b"damaged")
+    done = run("history", tmp_path, "--prefix", "", "--keys", "-o", "name")
+    assert (done.returncode, done.stdout) == (3, "k\n")
+    assert "--keys requires --prefix" in run("history", tmp_path, "k", "--keys").stderr
 
 
 def test_a_long_run_shows_progress(folder, tmp_path, monkeypatch):

@@ -19,7 +19,7 @@ from kvstore.cli.formats import entry_object
 from kvstore.cli.help_layout import Command
 from kvstore.cli.key_options import PrefixOption
 from kvstore.cli.output import ExitStatus, output_option
-from kvstore.cli.text import key_argument, preview, write_line
+from kvstore.cli.text import key_argument, preview, shown, write_line
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
@@ -41,12 +41,16 @@ _WIDTH_DEFAULT: Final = 7
     cls=Command,
     examples=[
         "kvstore history ./continuous --prefix user: --since 2h",
+        "kvstore history ./continuous --prefix user: --keys --since 5641 --until 5641",
         "kvstore history ./continuous price:42",
     ],
 )
 @click.argument("folder")
 @click.argument("key", required=False)
 @click.option("--prefix", cls=PrefixOption, help="Count the changes of the keys with this prefix.")
+@click.option(
+    "--keys", is_flag=True, help="With --prefix: list each changed key instead of counts."
+)
 @click.option(
     "--since",
     type=PointType(),
@@ -59,6 +63,7 @@ def history(
     folder: str,
     key: str | None,
     prefix: str | None,
+    keys: bool,
     since: AtOption | None,
     until: AtOption | None,
     output: str,
@@ -72,6 +77,8 @@ def history(
     """
     if (key is None) == (prefix is None):
         raise click.UsageError("give either KEY or --prefix. --prefix '' selects all keys")
+    if keys and prefix is None:
+        raise click.UsageError("--keys requires --prefix instead of KEY")
     missing: list[CorruptValue] = []
 
     def report_missing(error: CorruptValue) -> None:
@@ -85,6 +92,7 @@ def history(
         folder,
         name,
         prefix=None if prefix is None else key_argument(prefix),
+        keys=keys,
         since=_newest_number(folder) if since == LATEST else since,
         until=None if until == LATEST else until,
         progress=progress.show,
@@ -94,7 +102,7 @@ def history(
     with closing(progress), closing(points):
         for changes in points:
             progress.close()
-            _print(_fields(changes, name, output), output, head=is_empty)
+            _print(changes, name, output, head=is_empty)
             is_empty = False
     if missing:
         warn("points are missing, so this history is incomplete")
@@ -119,6 +127,9 @@ def _fields(changes: PointChanges, key: Key | None, output: str) -> dict[str, An
         "before": changes.before,
         "gap": changes.gap,
     }
+    if changes.key is not None:
+        name = changes.key if output == "json" else shown(changes.key)
+        return fields | {"change": changes.change, "key": name}
     counts = {kind: getattr(changes, kind) for kind in _KINDS}
     if key is None:
         return fields | counts
@@ -132,18 +143,21 @@ def _fields(changes: PointChanges, key: Key | None, output: str) -> dict[str, An
     }
 
 
-def _print(fields: dict[str, Any], output: str, *, head: bool) -> None:
+def _print(changes: PointChanges, key: Key | None, output: str, *, head: bool) -> None:
+    fields = _fields(changes, key, output)
     if output == "json":
         write_line(dump_json(fields))
     elif output == "name":
-        write_line(b"%d" % fields["point"])
+        name = changes.key or str(changes.point)
+        write_line(name if isinstance(name, bytes) else name.encode())
     else:
         widths = [_WIDTHS.get(name, _WIDTH_DEFAULT) for name in fields]
+        widths[-1] = 0
         cells = (fields | {"gap": "gap" if fields["gap"] else None}).values()
         rows = [[name.upper().replace("_", "-") for name in fields]] if head else []
         rows.append(["-" if cell in (None, "") else str(cell) for cell in cells])
         for row in rows:
-            write_line("  ".join(map(str.ljust, row, widths)).rstrip().encode())
+            write_line("  ".join(map(str.ljust, row, widths)).encode())
     sys.stdout.buffer.flush()
 
 
