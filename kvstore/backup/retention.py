@@ -31,15 +31,20 @@ class Retention(NamedTuple):
     partial: list[str]
 
 
-def keep_newest(backups: Mapping[str, str], keep: int) -> Retention:
+def keep_newest(
+    backups: Mapping[str, str], keep: int, is_confirmed: Callable[[str], bool] = lambda _: True
+) -> Retention:
     """Choose the newest ``keep`` complete backups from the result of `find_backups`.
 
-    A backup that the user has renamed stays too, and does not count.
+    A backup that the user has renamed stays too, and does not count. Nor does a backup that no
+    quorum has confirmed, which stays until ``keep`` confirmed backups are newer.
     """
     deletable = [name for name, original in backups.items() if name == original]
-    complete = [name for name in deletable if name.endswith(ENDING)]
+    old = [name for name in deletable if name.endswith(ENDING)]
     incomplete = [name for name in deletable if not name.endswith(ENDING)]
-    old = complete[: max(len(complete) - keep, 0)]
+    confirmed = 0
+    while old and confirmed < keep:
+        confirmed += is_confirmed(old.pop())
     deleted = {*old, *incomplete}
     return Retention([name for name in backups if name not in deleted], old, incomplete)
 
@@ -90,7 +95,9 @@ def prune(
     Return the number of complete backups that were deleted.
     """
     catalog = catalog or Catalog(folder)
-    retention = keep_newest(find_backups(folder), keep)
+    retention = keep_newest(
+        find_backups(folder), keep, lambda name: not catalog.read(name).unconfirmed
+    )
     unneeded = unneeded_files(folder, map(catalog.read, retention.kept), warn)
     folder.remove(*retention.old, *retention.partial)  # first, so no backup refers to deleted files
     folder.remove(*unneeded)

@@ -67,7 +67,7 @@ def depose(cluster, primary, others):
     return successor
 
 
-def value_in_snapshot(cluster, coordinator):
+def value_in_snapshot(cluster, coordinator, *, is_confirmed=None):
     """Return the key's value in a new snapshot, None if its slot is missing, or the refusal."""
     snapshots = coordinator.node.snapshots
     snapshots._transport._finalizer.detach()  # simulated processes end without closing it
@@ -76,6 +76,7 @@ def value_in_snapshot(cluster, coordinator):
     answer = task.result().answer
     if not isinstance(answer, Snapshot):
         return answer
+    assert is_confirmed in (None, answer.is_confirmed)
     if not answer.holders[0]:
         return None
     address = answer.nodes[answer.holders[0][0]]
@@ -89,7 +90,7 @@ def test_a_primary_that_is_cut_off_leaves_the_snapshot_to_the_others():
     cluster, primary, others = cluster_with_a_key()
     successor = depose(cluster, primary, others)
     assert isinstance(value_in_snapshot(cluster, primary), NoSnapshot)
-    assert value_in_snapshot(cluster, successor) == "new"
+    assert value_in_snapshot(cluster, successor, is_confirmed=True) == "new"
 
 
 @pytest.mark.long
@@ -133,7 +134,7 @@ def test_the_last_copy_is_backed_up_after_a_warning():
     for machine in others:
         machine.crash(silently=False)
     begun = cluster.universe.now
-    while isinstance(found := value_in_snapshot(cluster, primary), NoSnapshot):
+    while isinstance(found := value_in_snapshot(cluster, primary, is_confirmed=False), NoSnapshot):
         assert "lacks any writes" in found.why
         assert cluster.universe.now < begun + 2 * UNCONFIRMED_S
         cluster.pass_time(3)

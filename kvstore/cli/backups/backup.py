@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from kvstore.backup.catalog import Catalog, find_backups, read_backup
+from kvstore.backup.catalog import Catalog, check_confirmed, find_backups, read_backup
 from kvstore.backup.checking import find_damage
 from kvstore.backup.copying import add_backup, back_up
 from kvstore.backup.folders.opening import open_folder
@@ -203,12 +203,16 @@ def _create_backup(
 
 def _list(place: BackupFolder, output: str) -> None:
     names = find_backups(place, warn) or [""]  # "" raises the error that there is none
-    backups = ((name, read_backup(place, name)) for name in names)
+    documents = []
+    for name in names:
+        found = read_backup(place, name)
+        if output == "json":
+            documents.append(_document(found, name))
+        else:
+            click.echo(name if output == "name" else _described(found, name))
+        check_confirmed(found, warn, name)
     if output == "json":
-        print_json({"backups": [_document(found, name) for name, found in backups]})
-        return
-    for name, found in backups:
-        click.echo(name if output == "name" else _described(found, name))
+        print_json({"backups": documents})
 
 
 def _document(found: Backup, name: str) -> dict[str, object]:
@@ -220,6 +224,7 @@ def _document(found: Backup, name: str) -> dict[str, object]:
         "bytes": found.bytes,
         "large_values": len(found.checksums),
         "partial": found.is_partial,
+        "unconfirmed": found.unconfirmed,
     }
 
 
@@ -240,6 +245,7 @@ def _described(found: Backup, name: str = "") -> str:
 def _check(place: BackupFolder) -> ExitStatus:
     """Verify that all files of the newest backup are intact, and print the result."""
     found = read_backup(place, warn=warn)
+    check_confirmed(found, warn)
     with Bar(stderr_console(), f"checking {found.name}", 1.0, "file") as bar:
         errors = find_damage(place, found, partial(bar.advance, 1))
     if not errors:

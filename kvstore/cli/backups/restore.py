@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET
 
-from kvstore.backup.catalog import check_date, read_backup
+from kvstore.backup.catalog import check_confirmed, check_date, read_backup
 from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.history import is_continuous
 from kvstore.backup.reader import Reader
@@ -118,6 +118,7 @@ def restore(
         else:
             found = read_backup(place, name, warn)
             check_date(found, warn)
+            check_confirmed(found, warn, name)
             client = stack.enter_context(connect(url, timeout))
             slot_count = slot_count_of(client)
         surplus = _find_surplus(stack, place, found, client, choice) if exact else None

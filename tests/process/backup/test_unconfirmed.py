@@ -1,0 +1,71 @@
+"""What the commands do with a backup that no quorum has confirmed."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+import kvstore
+from kvstore.backup import nodes
+from kvstore.wire.protocol import NoSnapshot, Snapshot, TakeSnapshot
+from tests.support.cluster_processes import command_here
+
+pytestmark = pytest.mark.long
+
+WARNING = "may lack writes"
+
+
+@pytest.fixture
+def run(node_url, node_db, tmp_path):
+    def run(command):
+        done = command_here(*command.split(), str(tmp_path), url=node_url)
+        assert done.returncode == 0, done.stderr
+        return done
+
+    node_db.put("a", 1)
+    return run
+
+
+def imitate_absent_nodes(patch, *, reported, has_quorum):
+    """Answer like a coordinator beside absent nodes. Releases up to 0.9 have ``reported`` None."""
+
+    async def ask(self, address, request, seconds, ask=nodes.Nodes._ask):
+        if isinstance(request, TakeSnapshot) and request.for_point and not has_quorum:
+            return NoSnapshot("no quorum")
+        answer = await ask(self, address, request, seconds)
+        self._core.table.addresses = 3 * [address]
+        return replace(answer, is_confirmed=reported) if isinstance(answer, Snapshot) else answer
+
+    patch.setattr(nodes.Nodes, "_ask", ask)
+    patch.setattr(nodes, "PAUSE_S", 0)
+
+
+def marks(run):
+    listed = json.loads(run("backup --list -o json").stdout)["backups"]
+    return [each["unconfirmed"] for each in listed]
+
+
+@pytest.mark.parametrize("reported", [False, None])
+def test_it_always_warns_and_replaces_no_backup(run, tmp_path, caplog, reported):
+    for _ in range(2):
+        run("backup")
+    with pytest.MonkeyPatch.context() as patch:
+        imitate_absent_nodes(patch, reported=reported, has_quorum=False)
+        for command in ("backup", "backup --keep 1"):
+            assert WARNING in run(command).stderr
+    assert marks(run) == [False, False, True, True]
+    for command in ("backup --list", "backup --check", "restore", "restore --dry-run"):
+        assert WARNING in run(command).stderr
+    with kvstore.open(tmp_path, read_only=True):
+        assert WARNING in caplog.text
+    run("backup --keep 2")
+    assert marks(run) == [False, True, True, False]
+    run("backup --keep 2")
+    assert marks(run) == [False, False]
+
+
+def test_a_quorum_of_an_earlier_release_confirms_a_backup(run, monkeypatch):
+    run("backup")
+    imitate_absent_nodes(monkeypatch, reported=None, has_quorum=True)
+    run("backup --keep 1")
+    assert marks(run) == [False]
