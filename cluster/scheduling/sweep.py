@@ -18,8 +18,9 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import NO_POSITION, Position
-from kvstore.cluster.replication.candidate import send_establish
+from kvstore.cluster.replication.candidate import leader_with_quorum, send_establish
 from kvstore.cluster.replication.messages import Gap
+from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.transfer import on_gap
@@ -125,6 +126,7 @@ class Sweep:
         in_step = self._expected_up_to_date()
         full = self._ctx.disks.full
         laggards = self._laggards
+        partly_connected = self._ctx.connectivity.partly_connected()
         lost: list[int] = []
         for number in range(part, len(self._slots), SWEEP_PARTS):
             slot = self._slots[number]
@@ -132,7 +134,10 @@ class Sweep:
                 continue
             primary = slot.role
             if primary is None:
-                if announced.get(number) not in reachable:
+                leader = announced.get(number)
+                if leader not in reachable or (
+                    leader in partly_connected and self._has_quorum_unlike_leader(slot)
+                ):
                     lost.append(number)
             elif not isinstance(primary, Primary) or not primary.serving:
                 takeovers.active.add(number)
@@ -150,6 +155,11 @@ class Sweep:
         if lost:
             takeovers.add_orphans(lost)
         self._note(self._is_busy())
+
+    def _has_quorum_unlike_leader(self, slot: Slot) -> bool:
+        """Whether this node reaches a quorum of the slot, and its primary does not (R10)."""
+        ctx = self._ctx
+        return leader_with_quorum(slot, ctx) is None and is_quorum(ctx.reachable, slot.config)
 
     def _expected_up_to_date(self) -> set[NodeId]:
         """Return the peers that should be up to date: reachable, disk not full, not catching up."""

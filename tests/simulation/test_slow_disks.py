@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation import planted_speeds
+from tests.simulation import planted_elections
 from tests.simulation.calm_cluster import CalmCluster
 
 pytestmark = pytest.mark.long
@@ -46,14 +46,14 @@ def test_a_failover_takes_a_few_fsyncs(sync_seconds):
 
 
 def test_an_election_with_a_fixed_time_is_noticed(monkeypatch):
-    planted_speeds.timers_ignore_fsyncs(monkeypatch)
+    planted_elections.timers_ignore_fsyncs(monkeypatch)
     assert not fails_over_within(31, 5, 5)
 
 
 def test_a_slow_voter_that_sends_no_reports_gets_more_time(monkeypatch):
-    planted_speeds.timers_ignore_fsyncs(monkeypatch)
+    planted_elections.timers_ignore_fsyncs(monkeypatch)
     assert fails_over_within(40, 0.001, 2)
-    planted_speeds.election_time_does_not_grow(monkeypatch)
+    planted_elections.election_time_does_not_grow(monkeypatch)
     assert not fails_over_within(40, 0.001, 2)
 
 
@@ -88,5 +88,5 @@ def test_a_batch_across_tags_commits(slow_nodes):
 
 
 def test_timers_that_follow_the_lifetime_mean_are_noticed(monkeypatch):
-    planted_speeds.lifetime_mean_of_fsyncs(monkeypatch)
+    planted_elections.lifetime_mean_of_fsyncs(monkeypatch)
     assert not batch_commits((0, 1, 2))
