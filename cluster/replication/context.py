@@ -14,6 +14,7 @@ from kvstore.cluster.replication.id_index import IdIndexes
 from kvstore.cluster.replication.leaders import Leaders
 from kvstore.cluster.replication.outputs import Outputs
 from kvstore.cluster.replication.retention import Retention
+from kvstore.cluster.replication.slow_nodes import SlowNodes
 from kvstore.cluster.replication.space import Disks
 from kvstore.cluster.replication.speeds import Speeds
 from kvstore.cluster.replication.throttle import Throttle
@@ -54,6 +55,7 @@ class Context:
         "retention",
         "retiring",
         "scan_work_bytes",
+        "slow_nodes",
         "speeds",
         "store",
         "throttle",
@@ -82,6 +84,7 @@ class Context:
         self.leaders = Leaders(self.reachable)
         self.connectivity = Connectivity(self.reachable)
         self.speeds = Speeds(self.reachable)
+        self.slow_nodes = SlowNodes()
         self.disks = Disks(me, self.reachable)
         self.retention = Retention(me)
         self.id_indexes = IdIndexes(store)

@@ -1,4 +1,4 @@
-"""How long the fsyncs of each node take, as the nodes themselves report it (rule 37).
+"""How fast the disk and the links of each node are, as the nodes themselves report it (rule 37).
 
 A timer that waits for fsyncs must allow for their present duration, or on slow disks it would
 abandon the same work for ever. Most of these fsyncs happen on other nodes, so each node reports its
@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.limits import NODES_MAX
+
 if TYPE_CHECKING:
     from collections.abc import Collection
     from collections.abc import Set as AbstractSet
-
-    from kvstore.cluster.ballot import NodeId
 
 FAST_SYNC_MS = 64
 """The fixed part of each timer covers fsyncs up to this time."""
@@ -34,9 +35,16 @@ class SpeedReport(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         sync_ms: The time of its last or running fsync, from `rounded_sync_ms`.
+        congested: The peers to which its link is congested.
     """
 
     sync_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_MS_MAX)] = 0
+    congested: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=NODES_MAX)] = ()
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether the node has measured no delay."""
+        return not (self.sync_ms or self.congested)
 
 
 def rounded_sync_ms(sync_ms: int) -> int:
@@ -65,6 +73,14 @@ class Speeds:
             self._reports.pop(node, None)
         else:
             self._reports[node] = report
+
+    def reports(self) -> dict[NodeId, SpeedReport]:
+        """Return the reports of the reachable nodes."""
+        return {node: each for node, each in self._reports.items() if node in self._reachable}
+
+    def are_all_fast(self) -> bool:
+        """Whether no reachable node reports a delay."""
+        return all(report.is_fast for report in self.reports().values())
 
     def step_ms(self, node: NodeId) -> int:
         """Return the time to allow for one durable step on a node; 0 if it is fast or unknown."""

@@ -4,7 +4,7 @@ Takeovers, handovers and catching up react to events, and do not notice when a m
 the sweep looks at every slot once a second, a tenth of them at a time, because all at once would
 stop the loop for about 15 ms. Slots without a known leader become orphans, failed handovers start
 again, and a primary repeats Establish until no peer is behind. If a whole round finds nothing to
-do, the next one is slower.
+do, the next one is slower. The sweep also finds the primaries that are slow or lack a quorum.
 
 Under load, peers are always a little behind, by the operations in flight. So a peer that is behind
 is checked again a second later, and only one that has made no progress has missed something. A peer
@@ -22,8 +22,10 @@ from kvstore.cluster.replication.candidate import leader_with_quorum, send_estab
 from kvstore.cluster.replication.messages import Gap
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slow_nodes import Standing
 from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.transfer import on_gap
+from kvstore.cluster.scheduling.succession import should_replace_slow_primary
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -91,7 +93,7 @@ class Sweep:
         The slots are divided into `SWEEP_PARTS` groups, which are checked one after another at
         regular intervals. If this method is called late, it checks several groups.
         """
-        self._note(self._is_busy() or bool(self._ctx.disks.full))
+        self._note(self._is_busy() or bool(self._ctx.disks.full or self._ctx.slow_nodes.standings))
         if self._laggards:
             self._recheck_laggards()
         part_ms = SWEEP_PART_MS * (QUIET_FACTOR if self._is_quiet else 1)
@@ -127,6 +129,7 @@ class Sweep:
         full = self._ctx.disks.full
         laggards = self._laggards
         partly_connected = self._ctx.connectivity.partly_connected()
+        slow = self._ctx.slow_nodes.having(Standing.SLOW)
         lost: list[int] = []
         for number in range(part, len(self._slots), SWEEP_PARTS):
             slot = self._slots[number]
@@ -139,6 +142,8 @@ class Sweep:
                     leader in partly_connected and self._has_quorum_unlike_leader(slot)
                 ):
                     lost.append(number)
+                elif leader in slow and should_replace_slow_primary(slot, self._ctx):  # R38
+                    takeovers.renew_ballot(slot)
             elif not isinstance(primary, Primary) or not primary.serving:
                 takeovers.active.add(number)
             else:

@@ -113,6 +113,8 @@ class Moves(NamedTuple):
         click.echo(self.summary)
         if self.reason:
             click.echo(f"reason  {self.reason}")
+        for name in sorted({name for node in self.nodes for name in node.slow_nodes}):
+            click.echo(f"{name} has been slow, so other nodes lead its slots: see `kvstore status`")
         click.echo()
         rows = [
             (n.node, n.slots, n.copies, human_bytes(n.copies_bytes), n.done_total)

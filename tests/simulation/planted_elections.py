@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.replication import candidate
+from kvstore.cluster.replication import candidate, slow_nodes
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.speeds import Speeds
-from kvstore.cluster.scheduling import takeovers
+from kvstore.cluster.scheduling import succession, takeovers
 from tests.simulation.disk import DiskCommit
 
 if TYPE_CHECKING:
@@ -37,3 +37,28 @@ def primary_supports_no_candidate(patch: pytest.MonkeyPatch) -> None:
         "leader_with_quorum",
         lambda slot, ctx: ctx.me if isinstance(slot.role, Primary) else right(slot, ctx),
     )
+
+
+def growth_survives_a_reconnection(patch: pytest.MonkeyPatch) -> None:
+    """R37: an election whose messages were lost keeps its long timeout."""
+    patch.setattr(takeovers.Takeovers, "reset_timeouts", lambda _: None)
+
+
+def outlier_is_slow_at_once(patch: pytest.MonkeyPatch) -> None:
+    """R38: the first node that notices a common slowdown loses its slots."""
+    patch.setattr(slow_nodes, "SUSPECT_MS", 0)
+
+
+def slow_primary_is_replaced_without_a_fast_quorum(patch: pytest.MonkeyPatch) -> None:
+    """R38: a slow primary is replaced although each write needs it."""
+    patch.setattr(succession, "is_quorum", lambda *_: True)
+
+
+def demotion_ends_at_once(patch: pytest.MonkeyPatch) -> None:
+    """R38: a node gets its slots back as soon as it is fast."""
+    patch.setattr(slow_nodes, "RECOVERY_MS", 0)
+
+
+def demotion_never_ends(patch: pytest.MonkeyPatch) -> None:
+    """R38: a node that was slow never gets its slots back."""
+    patch.setattr(slow_nodes, "RECOVERY_MS", 10**9)

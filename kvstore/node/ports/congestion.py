@@ -1,7 +1,7 @@
 """Detects that a link to a peer carries less data than this node sends over it.
 
-Gossip's small messages still get through such a link, so the peer stays alive and keeps its slots,
-while requests wait for seconds. This module only reports that; it changes nothing.
+Gossip's small messages still get through such a link, so the peer stays alive while requests wait
+for seconds. This module only reports that; `cluster.replication.slow_nodes` draws the conclusions.
 
 Once a second it compares two counters of the link. The link is *slow* in that second if the peer
 took some bytes, but not all that were sent before the second began. A link that is cut, or leads to

@@ -154,6 +154,7 @@ class PlacementQueries:
             placed=self._membership.is_surveyed(),
             sent_bytes_per_s=sent_bytes_per_s,
             seconds_left=None if core.paused else seconds_left,
+            slow_nodes=[node.name for node in self._neighbours.slow_nodes()],
         )
 
     def quorums(self) -> QuorumsStatus:

@@ -106,6 +106,7 @@ class MovesStatus(msgspec.Struct, frozen=True):
             topology, and knows the primary of each slot.
         sent_bytes_per_s: The copy rate over the last few seconds.
         seconds_left: The time left at that rate; None if it is unknown or moves are paused.
+        slow_nodes: The names of the nodes that lead last, because they are or were slow.
     """
 
     node: str
@@ -121,6 +122,7 @@ class MovesStatus(msgspec.Struct, frozen=True):
     placed: bool = True
     sent_bytes_per_s: float = 0.0
     seconds_left: float | None = None
+    slow_nodes: list[str] = []
 
 
 class MovesReport(msgspec.Struct, frozen=True):

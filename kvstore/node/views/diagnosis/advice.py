@@ -28,12 +28,31 @@ _BY_MACHINE: Final = "`kvstore rebalance --by-machine`"
 def find_advice(report: ClusterReport) -> list[Diagnosis]:
     """Return all advice that follows from the cluster report."""
     return [
+        *_slow_nodes(report),
         *_old_point(report),
         *_one_copy(report),
         *_one_machine(report),
         *_authorities(report),
         *reused_addresses(report),
         *reported_advice(report),
+    ]
+
+
+def _slow_nodes(report: ClusterReport) -> list[Diagnosis]:
+    """Say why a node leads few slots or none (rule 38 of `protocol.md`)."""
+    opinions = [slow for node in report.nodes if node.figures for slow in node.figures.slow_nodes]
+    longest = {slow.name: slow for slow in sorted(opinions, key=lambda slow: slow.left_ms)}
+    return [
+        Diagnosis(
+            "slow-node",
+            "advice",
+            f"{name} has been much slower than the other nodes, because of its {slow.cause}",
+            "They lead its slots where they can, until it has been fast for another "
+            + human_time(slow.left_ms),
+            f"check the {slow.cause} of {name}, or replace the node",
+            [name],
+        )
+        for name, slow in sorted(longest.items())
     ]
 
 

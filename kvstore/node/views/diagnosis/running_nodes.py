@@ -7,6 +7,7 @@ from collections import defaultdict
 from statistics import median_low
 from typing import TYPE_CHECKING, Final
 
+from kvstore.cluster.replication.slow_nodes import OUTLIER_SYNC_MS
 from kvstore.common.units import human_bytes, human_time
 from kvstore.node.views.cluster_report import Diagnosis
 from kvstore.node.views.diagnosis.wording import join_names, names_with_is_or_are
@@ -19,8 +20,7 @@ if TYPE_CHECKING:
     from kvstore.node.views.status_records import NodeStatus
 
 SLOW_SYNC_MS: Final = 20.0
-"""Threshold for a slow disk, on the mean sync time since the node's start. Each write waits for a
-sync on two nodes."""
+"""Threshold for a slow disk. Each write waits for a sync on two nodes."""
 
 CLOCK_SKEW_MS_MAX: Final = 2_000
 """Threshold for a warning about a node's clock. Only the expiry of keys depends on the clock. The
@@ -83,9 +83,19 @@ def full_disks(report: ClusterReport) -> Iterator[Diagnosis]:
         )
 
 
+def _has_slow_disk(figures: NodeStatus) -> bool:
+    # A healthy disk also has single syncs above `SLOW_SYNC_MS`, so the mean must confirm those.
+    is_usual = figures.sync_ms_mean > SLOW_SYNC_MS
+    return figures.sync_ms > (SLOW_SYNC_MS if is_usual else OUTLIER_SYNC_MS)
+
+
 def slow_disks(report: ClusterReport) -> list[Diagnosis]:
-    syncs_ms = {n.name: n.figures.sync_ms_mean for n in report.nodes if n.figures is not None}
-    slow = [name for name, sync_ms in syncs_ms.items() if sync_ms > SLOW_SYNC_MS]
+    syncs_ms = {
+        n.name: n.figures.sync_ms
+        for n in report.nodes
+        if n.figures is not None and _has_slow_disk(n.figures)
+    }
+    slow = [*syncs_ms]
     if not slow:
         return []
     whose = "The disk of" if len(slow) == 1 else "The disks of"
