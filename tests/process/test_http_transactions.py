@@ -122,6 +122,21 @@ def test_transfers_work_through_an_upgraded_node_while_the_others_run_0_8(tmp_pa
             check_transfers(cluster, accounts, fault=lambda: None, prelude="nodes.length = 1;")
 
 
+@pytest.mark.parametrize(
+    ("stored", "call"),
+    [
+        ({"ids": [-(2**53) - 1]}, 'atomic([{ op: "get", key: "large" }])'),
+        (2**53 + 1, 'transfer("large", "small", 2)'),
+        (2**53 - 1, 'transfer("small", "large", 2)'),
+    ],
+)
+def test_integers_that_javascript_rounds_are_refused(cluster, db, stored, call):
+    values = {"small": 5, "large": stored}
+    db.put_many(values)
+    assert javascript(cluster, f"return {call}.catch((error) => error.name);") == "RangeError"
+    assert db.get_many(list(values)) == values
+
+
 def test_the_lock_excludes_the_one_of_python(cluster, db):
     lock = recipes.lock(db, "report", ttl=3_600)
     with lock:
