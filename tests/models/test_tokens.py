@@ -92,8 +92,32 @@ async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path)
 
 @pytest.mark.long
 @pytest.mark.virtual_time
+async def test_the_publisher_of_the_manual_spares_a_revision_that_is_served(certs, tmp_path):
+    publisher = rights_of(commands("operate/security.md", "Tokens for one model")[0])
+    rights = [{"read": [b"model"], "write": [b"model"]}, publisher]
+    async with running_cluster(
+        tmp_path, "", security=lambda: NodeSecurity(certs / "node")
+    ) as cluster:
+        (site,) = cluster.sites
+        async with administration(site, certs) as record:
+            tokens = [await make_token(record, f"t{n}", **each) for n, each in enumerate(rights)]
+        guard = site.security.guard
+        await until(lambda: isinstance(guard.admit(tokens[-1], "", "test"), Access), "it is known")
+        async with client(site, certs, tokens[0]) as admin, client(site, certs, tokens[1]) as db:
+            models = AsyncRegistry(db, cache=tmp_path)
+            await admin.put(replica_key("chat", "gpu"), {"revision": 1})
+            for number in range(1, 6):
+                await models.publish("chat", {"weights": b"1"}, keep=1)
+                await models.promote("chat", number)
+            await models.delete("chat", 1)
+            assert [revision.number for revision in await models.revisions("chat")] == [1, 3, 4, 5]
+
+
+@pytest.mark.long
+@pytest.mark.virtual_time
 async def test_a_publisher_that_cannot_see_replicas_spares_what_it_can_know_of(certs, tmp_path):
-    narrow = rights_of(commands("operate/security.md", "Tokens for one model")[0])
+    own = [b"model:{chat}", b"model-files:parts/chat:"]
+    narrow = {"read": own, "write": own}
     sees_trials = narrow | {"read": [*narrow["read"], b"model-trial:{chat}"]}
     rights = [{"read": [b"model"], "write": [b"model"]}, narrow, sees_trials]
     async with running_cluster(
