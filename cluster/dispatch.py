@@ -106,7 +106,7 @@ def dispatch(  # noqa: C901 - one line per message
         case Install():
             on_install(slot, sender, message, ctx)
         case Chunk():
-            if moves.incoming.reserve(slot):
+            if moves.incoming.admit_page(slot):
                 on_chunk(slot, sender, message, ctx)
         case HandOver():
             takeovers.on_hand_over(slot, sender, message)

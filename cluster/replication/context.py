@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.limits import COPIES_PER_SECOND_BYTES_DEFAULT
 from kvstore.cluster.replication.connectivity import Connectivity
+from kvstore.cluster.replication.copy_order import CopyOrder
 from kvstore.cluster.replication.id_index import IdIndexes
 from kvstore.cluster.replication.leaders import Leaders
 from kvstore.cluster.replication.outputs import Outputs
@@ -35,6 +36,7 @@ class Context:
     __slots__ = (
         "connectivity",
         "coordinating",
+        "copy_order",
         "differences",
         "disks",
         "expiries",
@@ -86,6 +88,7 @@ class Context:
         self.speeds = Speeds(self.reachable)
         self.slow_nodes = SlowNodes()
         self.disks = Disks(me, self.reachable)
+        self.copy_order = CopyOrder(self.disks)
         self.retention = Retention(me)
         self.id_indexes = IdIndexes(store)
         self.differences: dict[int, Difference] = {}

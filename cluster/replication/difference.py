@@ -7,11 +7,12 @@ sequence at which it was read, all pages together are the difference at that seq
 that none of them was read later.
 
 The pages stay in memory, so a crash or a lost page changes nothing on the disk. After a lost page
-the source sends the first one again, and the receiver says how far it has come.
+the receiver says how far it has come (`resume`).
 """
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -19,7 +20,9 @@ import msgspec
 from kvstore.cluster.replication.messages import More
 
 if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
+    from collections.abc import Sequence
+
+    from kvstore.cluster.ballot import Ballot, NodeId, Position
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.messages import Content, Install, Pulled
     from kvstore.cluster.replication.slot import Slot
@@ -36,8 +39,16 @@ DISK_FACTOR = 2
 """Disk space needed per byte of a batch, which is stored twice for a while: in the write-ahead log
 and in a table."""
 
-FORGET_MS = 10_000
-"""An incomplete difference is discarded if no page arrives for this time."""
+STARTED_MAX = 32
+"""A difference whose first page was refused for lack of memory starts again once it is among this
+many oldest ones. Their first pages fit into `DIFFERENCE_BYTES_MAX`."""
+
+SILENCE_MS = 10_000
+"""An unfinished copy or difference gives way to others if its source is silent for this time."""
+
+FORGET_MS = 600_000
+"""An unfinished difference, or copy of a new member, is discarded if its source is silent for this
+time. That is how far a key log reaches by default."""
 
 
 class Difference:
@@ -49,6 +60,7 @@ class Difference:
     __slots__ = (
         "content_bytes",
         "entries",
+        "heard_ms",
         "origin",
         "read_at",
         "received_ms",
@@ -56,7 +68,7 @@ class Difference:
         "source",
     )
 
-    def __init__(self, source: NodeId, origin: tuple[object, ...]) -> None:
+    def __init__(self, source: NodeId, origin: tuple[Ballot, Position, int], now_ms: int) -> None:
         self.source = source
         self.origin = origin
         """Ballot, the receiver's position and the common entry: equal in all pages."""
@@ -66,6 +78,8 @@ class Difference:
         """The source's sequence when it read the newest page."""
         self.content_bytes = 0
         self.received_ms = 0
+        self.heard_ms = now_ms
+        """When the source last showed that it is still sending."""
 
     @property
     def size_bytes(self) -> int:
@@ -137,10 +151,15 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     known = differences.get(slot.number)
     if known is None or known.origin != origin:
         has_to_wait = ctx.disks.must_keep_waiting(slot.number, ctx.now_ms)
-        if page.after is not None or has_to_wait or not _has_memory(slot, ctx):
+        if page.after is not None or has_to_wait:
             return None
-        known = Difference(sender, origin)
+        known = Difference(sender, origin, ctx.now_ms)
         differences[slot.number] = known
+        if not _has_memory(slot, ctx):  # it keeps its place in the order
+            return None
+    known.heard_ms = ctx.now_ms
+    if not known.entries and not (_has_memory(slot, ctx) or _is_next_to_start(slot, ctx)):
+        return None
     if known.is_continued_by(page):
         known.add(page, ctx.now_ms)
     elif page.after is None:  # the source has heard nothing for a while
@@ -162,6 +181,36 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     elif _has_memory(slot, ctx):
         ctx.out.send[sender].append(More(slot.number, *origin, known.entries[-1][0], known.read_at))
     return None
+
+
+def resume(slot: Slot, ballot: Ballot, echo: int, ctx: Context) -> bool:
+    """Request the next page of an unfinished difference again, unless it must wait for memory.
+
+    Returns False if the caller must report its position instead, which requests a first page.
+    """
+    known = ctx.differences.get(slot.number)
+    if known is None or known.origin[0] != ballot or _is_obsolete(slot, known):
+        return False
+    known.heard_ms = ctx.now_ms
+    if not _has_memory(slot, ctx):
+        return True
+    if not known.entries:
+        return not _is_next_to_start(slot, ctx)
+    if not echo:  # the source could not tell whether the request is a duplicate
+        return False
+    more = More(slot.number, *known.origin, known.entries[-1][0], known.read_at, echo)
+    ctx.out.send[known.source].append(more)
+    return True
+
+
+def _is_next_to_start(slot: Slot, ctx: Context) -> bool:
+    return slot.number in islice(ctx.differences, STARTED_MAX)
+
+
+def _is_obsolete(slot: Slot, known: Difference) -> bool:
+    """Return whether a replica has changed so that it can no longer store a difference."""
+    ballot, base, _ = known.origin
+    return slot.promised > ballot or not slot.is_at(base)
 
 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
@@ -196,15 +245,24 @@ def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
 def _has_memory(slot: Slot, ctx: Context) -> bool:
     """Return whether a lagging slot may buffer another page of the changes that it is missing.
 
-    All slots share one memory limit, which only the oldest transfer may exceed. After a refusal,
-    the sending node retries later.
+    All slots share one memory limit, which only the oldest transfer may exceed.
     """
     used_bytes = sum(known.size_bytes for known in ctx.differences.values())
     return used_bytes <= DIFFERENCE_BYTES_MAX or next(iter(ctx.differences)) == slot.number
 
 
-def forget_stalled(ctx: Context) -> None:
-    """Discard the incomplete incremental state transfers whose source has stopped sending."""
+def forget_stalled(slots: Sequence[Slot | None], ctx: Context) -> None:
+    """Discard the unfinished differences that are obsolete, or whose source has stopped sending.
+
+    A page may take any time on a slow link. So `SILENCE_MS` applies only to a difference that might
+    hold up others, and whose source is unreachable or sends nothing to a full disk.
+    """
+    has_rivals = any(known.source in ctx.reachable for known in ctx.differences.values())
+    is_full = ctx.me in ctx.disks.full
     for number, known in list(ctx.differences.items()):
-        if ctx.now_ms - known.received_ms > FORGET_MS:
+        slot = slots[number]
+        assert slot is not None
+        gives_way = is_full or (has_rivals and known.source not in ctx.reachable)
+        limit_ms = SILENCE_MS if gives_way else FORGET_MS
+        if _is_obsolete(slot, known) or ctx.now_ms - known.heard_ms > limit_ms:
             del ctx.differences[number]

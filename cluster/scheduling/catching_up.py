@@ -110,7 +110,8 @@ class CatchingUp:
             at += 1
             if slot is None or not isinstance(slot.role, Primary) or peer not in slot.role.peers:
                 continue
-            slot.role.transfers.pop(peer, None)
+            if peer in slot.role.transfers:
+                slot.role.transfers[peer].has_reconnected = True
             if send_establish(slot, slot.role, peer, self._ctx):
                 sent[slot.number] = self._ctx.now_ms
             else:

@@ -39,7 +39,6 @@ from kvstore.cluster.replication.reconfigure import (
     is_ready,
     next_config,
 )
-from kvstore.cluster.replication.replica import SEND_AGAIN_MS
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.transfer import on_fetch, on_gap, on_more
 from kvstore.cluster.scheduling.incoming_copies import IncomingCopies
@@ -131,7 +130,9 @@ class Moves:
         self._iteration_ms = 0
         self._iteration_bytes = 0
         """The time of the last iteration that read content, and how much it has read."""
-        self.incoming = IncomingCopies(slots, ctx, self._moves_max)
+        self.incoming = IncomingCopies(
+            slots, ctx, self._moves_max, lambda number: ctx.me in self.wanted[number]
+        )
         self._surpluses = Surpluses(ctx)
         self._walked_at_ms = 0
         self._reminded_at_ms = 0
@@ -301,6 +302,8 @@ class Moves:
 
         See rule 13 of `protocol.md`.
         """
+        if self._is_answered(slot, sender, message):
+            return
         waiting = self._deferred.get((slot.number, sender))
         if waiting is not None or not self._may_send(slot, sender):
             if not isinstance(waiting, Fetch | More):  # a Gap must not restart a copy
@@ -321,6 +324,18 @@ class Moves:
                 keys = max(len(page.changes), len(page.entries))
                 self._iteration_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * keys
                 self._iteration_bytes += sum(len(record) for _, record in changes if record)
+
+    def _is_answered(self, slot: Slot, peer: NodeId, request: Gap | Fetch | More) -> bool:
+        """Return whether the requested page may be on its way. If so, check for its loss (R11)."""
+        primary = slot.role
+        if not isinstance(primary, Primary) or primary.ballot != request.ballot:
+            return False
+        page = primary.transfers.get(peer)
+        if page is None or not page.answers(request, self._ctx.now_ms):
+            return False
+        if page.begin_probe(self._ctx.now_ms):
+            send_establish(slot, primary, peer, self._ctx)
+        return True
 
     def _may_send(self, slot: Slot, peer: NodeId) -> bool:
         """Return whether a state transfer may send data to the peer now.
@@ -375,12 +390,10 @@ class Moves:
         """
         ctx = self._ctx
         for node in slot.config.learners:
-            _, sent_ms = primary.transfers.get(node, (None, -SEND_AGAIN_MS))
-            if (
-                ctx.now_ms - sent_ms >= SEND_AGAIN_MS
-                and node in ctx.reachable
-                and (slot.number, node) not in self._deferred
-            ):
+            if node not in ctx.reachable or (slot.number, node) in self._deferred:
+                continue
+            page = primary.transfers.get(node)
+            if page is None or page.begin_probe(ctx.now_ms):
                 send_establish(slot, primary, node, ctx)
 
     def _continue_walk(self) -> None:

@@ -21,6 +21,7 @@ from kvstore.cluster.ballot import NO_POSITION, Position
 from kvstore.cluster.replication.candidate import leader_with_quorum, send_establish
 from kvstore.cluster.replication.messages import Gap
 from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.resending import SEND_AGAIN_MS
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.slow_nodes import Standing
 from kvstore.cluster.replication.store import Damage
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
 
 LAGGARD_INTERVAL_MS = 1_000
 """A peer that is behind and makes no progress for this time gets Establish again (R9)."""
+
+FULL_PEER_WAIT_MS_MAX = 8_000
+"""Longest interval at which missed writes are sent again to a peer with a full disk."""
 
 SWEEP_PARTS = 10
 
@@ -214,9 +218,18 @@ class Sweep:
         # Start from the last position that the peer acknowledged. If the peer has moved on since,
         # it ignores the transfer (R11), and its next acknowledgement tells its position.
         position = Position(primary.ballot, at)
+        # The peer echoes nothing (`replication.resending`), so each repetition waits twice as long.
+        wait_ms = SEND_AGAIN_MS
+        last = primary.transfers.get(peer)
+        if last is not None and last.base == position and not last.has_reconnected:
+            if ctx.now_ms - last.sent_ms < last.probe_after_ms:
+                return True
+            wait_ms = min(2 * last.probe_after_ms, FULL_PEER_WAIT_MS_MAX)
         with suppress(Damage):  # R18: the scrub finds it
             gap = Gap(
                 slot.number, primary.ballot, position, slot.runs, NO_POSITION, slot.long_begin
             )
             on_gap(slot, peer, gap, ctx)
+        if (page := primary.transfers.get(peer)) is not None and page is not last:
+            page.probe_after_ms = wait_ms
         return True

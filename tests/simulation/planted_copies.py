@@ -1,4 +1,7 @@
-"""Bugs to plant in full copies (rule 11). `tests.simulation.long_copies` finds them."""
+"""Bugs to plant in full copies (rule 11). `tests.simulation.long_copies` finds `OF_COPIES`.
+
+The others only waste work. `test_slow_copies` and `tests.cluster.test_copy_order` find them.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from kvstore.cluster.replication import candidate, copying, transfer
+from kvstore.cluster.replication import (
+    candidate,
+    copy_order,
+    copying,
+    difference,
+    replica,
+    transfer,
+)
+from kvstore.cluster.replication.resending import SentPage
 from kvstore.cluster.replication.slot import Copy, Slot
+from kvstore.cluster.scheduling import incoming_copies
 
 if TYPE_CHECKING:
     import pytest
@@ -62,6 +74,37 @@ def emptying_is_not_stored(patch: pytest.MonkeyPatch) -> None:
 def primary_alone_allows_emptying(patch: pytest.MonkeyPatch) -> None:
     """R11: a member deletes its content although only the primary is ahead of it."""
     patch.setattr(transfer, "others_hold", lambda slot, ballot, peer: slot.sequence)
+
+
+def slow_page_counts_as_lost(patch: pytest.MonkeyPatch) -> None:
+    """R11: a page is sent again after a fixed time."""
+    good = SentPage.answers
+
+    def bad(page: SentPage, request: Any, now_ms: int) -> bool:
+        return good(page, replace(request, echo=None), now_ms)
+
+    patch.setattr(SentPage, "answers", bad)
+
+
+def silent_transfer_is_deleted(patch: pytest.MonkeyPatch) -> None:
+    """R11: an unfinished copy or difference is deleted after a short silence."""
+    for module in (difference, incoming_copies):
+        patch.setattr(module, "FORGET_MS", difference.SILENCE_MS)
+
+
+def difference_resumes_with_first_page(patch: pytest.MonkeyPatch) -> None:
+    """R11: a difference that waits keeps requesting its first page."""
+    patch.setattr(replica, "resume", lambda *_: False)
+
+
+def all_copies_continue(patch: pytest.MonkeyPatch) -> None:
+    """R11: no copy pauses for an older one."""
+    patch.setattr(copy_order.CopyOrder, "put_last", lambda *_: None)
+
+
+def engine_gets_no_time_to_free(patch: pytest.MonkeyPatch) -> None:
+    """R11: a copy counts as too large while replaced content still takes space."""
+    patch.setattr(copy_order, "FREEING_MS", 0)
 
 
 OF_COPIES: list[Plant] = [

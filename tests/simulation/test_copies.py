@@ -10,7 +10,7 @@ import pytest
 from kvstore.cluster.ballot import NO_POSITION, Ballot
 from kvstore.cluster.replication import key_log, transfer, writes
 from kvstore.cluster.replication.messages import Accept, Ask, Chunk, Drop, Fetch, Willing
-from kvstore.cluster.replication.replica import SEND_AGAIN_MS
+from kvstore.cluster.replication.resending import SEND_AGAIN_MS
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import record_prefix

@@ -292,7 +292,8 @@ def test_a_node_receives_a_limited_number_of_copies_at_once(
     assert all(c.holders(number) == {1, 2, 4} for number in range(SLOTS))
 
 
-def test_an_abandoned_copy_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def silent_copy(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """Return a cluster whose new node 4 has had one page of a copy for twelve seconds."""
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 1)
     c = Cluster(ids=IDS)
     for number in range(8):
@@ -309,6 +310,29 @@ def test_an_abandoned_copy_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     c.isolate(4)
     for _ in range(3):
         c.calm_down()
+    return c
+
+
+def test_a_copy_continues_after_a_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    c = silent_copy(monkeypatch)
+    copy = c.slot(4).copy
+    assert copy is not None
+    c.drop(4, 1)
+    c.reconnect(4)
+    c.calm_down()
+    assert c.content(4) == c.content(1)
+    assert copy.after == b"07", "no other copy was begun"
+
+
+@pytest.mark.parametrize("reason", ["too old", "other owners", "full disk"])
+def test_an_abandoned_copy_is_given_up(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    c = silent_copy(monkeypatch)
+    copy = c.slot(4).copy
+    assert copy is not None
+    if reason == "other owners":
+        c.want(MEMBERS)
+    c.nodes[4].table.set_full(full=reason == "full disk", spare_bytes=1_000)
+    c.pass_time(incoming_copies.FORGET_MS if reason == "too old" else 1)
     assert c.slot(4).copy is None
     assert not c.nodes[4].store.scan(copy.content.prefix, b"", 9)
 

@@ -1,0 +1,81 @@
+"""Rule 11: full copies take turns on a disk that has no room for all of them."""
+
+import pytest
+
+from kvstore.cluster.replication.difference import stored_bytes
+from kvstore.cluster.replication.messages import Chunk, Establish
+from kvstore.storage.engine import Table
+from tests.cluster.test_continued_copies import small_sizes  # noqa: F401
+from tests.cluster.test_long_logs import write
+from tests.simulation import planted_copies
+from tests.support.core_harness import MEMBERS, Cluster
+
+SLOTS = 12
+KEYS = 60
+
+
+def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None):
+    """Let node 3 replace all its slots, and return the number of round trips.
+
+    Its disk has room for ``room_slots`` more slots, and frees deleted records with a delay.
+    """
+    c = Cluster(owners=[MEMBERS] * SLOTS)
+    for slot in range(SLOTS):
+        write(c, KEYS, slot=slot, keys=KEYS)
+    c.isolate(3)
+    for slot in range(SLOTS):
+        write(c, 10, slot=slot)
+    c.drop(1, 3)
+    node = c.nodes[3]
+
+    def used_bytes():
+        return stored_bytes(node.engine.scan(Table.RECORDS, b"", b"\xff", limit=10_000), [])
+
+    size_bytes = used_bytes() * (SLOTS + room_slots) // SLOTS
+    slots = [slot for slot in node.table.slots if slot.number != silent_slot]
+    finished, sent = [0] * freeing_rounds, 0
+    c.reconnect(3)
+    for rounds in range(1_000):
+        finished.append(sum(slot.generation for slot in slots))
+        if finished[-1] == len(slots):
+            return rounds
+        waste_bytes = (finished[-1] - finished[-freeing_rounds]) * size_bytes / (SLOTS + room_slots)
+        node.table.set_full(full=False, spare_bytes=size_bytes - used_bytes() - waste_bytes)
+        for message in c.drop(1, 3, Chunk, Establish):
+            if message.slot != silent_slot or rounds < 2:
+                sent += len(message.changes) if isinstance(message, Chunk) else 0
+                c.inject(1, 3, message)
+        c.sync(3)
+        c.deliver(3, 1)
+        c.pass_time(200)
+        assert sent <= 1.5 * SLOTS * KEYS, "wasted: sent too often"
+        assert not any(slot.is_emptied for slot in slots), "wasted: content was deleted"
+    raise AssertionError("the node has not caught up")
+
+
+@pytest.mark.long
+def test_r11_copies_take_turns_if_only_a_few_fit():
+    catch_up(room_slots=4)
+
+
+@pytest.mark.long
+def test_r11_a_copy_waits_until_the_engine_has_freed_the_replaced_content():
+    catch_up(room_slots=4, freeing_rounds=80)
+
+
+@pytest.mark.long
+def test_r11_a_silent_copy_does_not_hold_up_the_younger_ones():
+    catch_up(room_slots=4, silent_slot=0)
+
+
+def test_r11_all_copies_run_at_once_on_a_large_disk():
+    assert catch_up(room_slots=200) < 20
+
+
+@pytest.mark.parametrize(
+    "plant", [planted_copies.all_copies_continue, planted_copies.engine_gets_no_time_to_free]
+)
+def test_a_planted_bug_is_found(plant, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match="wasted"):
+        catch_up(room_slots=4, freeing_rounds=80)
