@@ -56,7 +56,7 @@ WORK_S = 12.0
 """Time from the faults until the last job begins. A client avoids a silent node for 10 s at most,
 so it tries the faulty node again."""
 CALL_TIMEOUT_S = 5.0
-WITHOUT_CREDIT_S = 2 * CALL_TIMEOUT_S
+TIMEOUTS_WITHOUT_CREDIT = 2
 """Added to the limit in seeds whose clients never have credit for retries (`kvstore.client.retry`).
 Each of their requests waits for its whole timeout at a faulty node, and a job has several."""
 BUSY_INTERVAL_S = 0.15
@@ -95,7 +95,10 @@ class Liveness:
         self._slots = range(world.auditor.slot_count)
         knobs = world.plan.knobs
         self._limit_s = PROGRESS_S_MAX + (knobs.slow - 1) * SUSPICION_S_MAX
-        self._limit_s += WITHOUT_CREDIT_S if knobs.crowded else 0
+        self._limit_s += world.allowance_s
+        self._timeout_s = CALL_TIMEOUT_S + world.allowance_s / 2
+        if knobs.crowded:
+            self._limit_s += TIMEOUTS_WITHOUT_CREDIT * self._timeout_s
         self._jobs: list[Job] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._observers: dict[str, Observer] = {}
@@ -145,7 +148,7 @@ class Liveness:
 
     def _new_caller(self, number: int, *, balanced: bool = False) -> Caller:
         """Return a client whose URL names the present members."""
-        caller = self._world.new_caller(number, CALL_TIMEOUT_S, balanced=balanced)
+        caller = self._world.new_caller(number, self._timeout_s, balanced=balanced)
         seeds = [f"{machine.host}:{PORT}" for machine, _ in self._world.nodes()]
         self._rng.shuffle(seeds)
         table = caller.client._core.table
@@ -237,10 +240,12 @@ class Liveness:
 
     async def _keep_busy(self, caller: Caller) -> None:
         minority = self.minority
+        speeds = self._world.plan.speeds
+        interval_s = BUSY_INTERVAL_S + (speeds.sync_seconds if speeds else 0)
         while minority.failed_at is None or self._now < minority.failed_at + WORK_S:
             kind = self._rng.choice(("put", "put", "put", "batch", "transact", "scan"))
             self._start(caller, kind)
-            await asyncio.sleep(self._rng.uniform(0, 2 * BUSY_INTERVAL_S))
+            await asyncio.sleep(self._rng.uniform(0, 2 * interval_s))
 
     def _use_all_slots(self, caller: Caller) -> None:
         for slot in self._slots:

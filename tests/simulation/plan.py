@@ -12,6 +12,7 @@ code so that rare paths are taken (FoundationDB's "buggify").
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
+from math import inf
 from random import Random
 from typing import NamedTuple
 
@@ -60,6 +61,12 @@ LASTING_FAULTS = (
     *("kill", "freeze", "lose", "cut from all"),
     *("cut from nodes", "cut from some nodes", "cut from some nodes", "cut from clients"),
 )
+
+OTHER_COPIES_SHARE = 0.3
+SLOW_SHARE = 0.15
+SYNCS_A_JOB = 40
+BYTES_A_JOB = 500_000
+"""What a job may have to wait for: a contested election, a small copy, and a repeated commit."""
 
 LATER_SHARE = 0.15
 CROWDED_SHARE = 0.15
@@ -121,6 +128,19 @@ class LivenessPlan(NamedTuple):
     """In a busy run, the faults begin at this step of a transaction, and hit one end of it."""
     idle_seconds: float
     """Time from the faults until the idle client and the new client begin to work."""
+
+
+class Speeds(NamedTuple):
+    """Lasting slowness of one node, or of all (`tests.simulation.slowness`)."""
+
+    sync_seconds: float
+    bytes_per_s: float
+    on_all: bool
+
+    @property
+    def allowance_s(self) -> float:
+        """The time that is added to each limit on progress."""
+        return SYNCS_A_JOB * self.sync_seconds + BYTES_A_JOB / self.bytes_per_s
 
 
 class Limits(NamedTuple):
@@ -188,6 +208,8 @@ class Plan:
     faults: tuple[Fault, ...]
     transactions: TransactionWork | None = None
     liveness: LivenessPlan | None = None
+    copies: int = 3
+    speeds: Speeds | None = None
 
     def __str__(self) -> str:
         parts = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "faults"]
@@ -291,17 +313,46 @@ def with_liveness(seed: int, plan: Plan) -> Plan:
     rng = rng_of(seed, "lasting faults")
     if rng.random() >= LIVENESS_SHARE or plan.nodes < 3:
         return plan
+    return replace(plan, liveness=_draw_liveness(rng))
+
+
+def with_copies(seed: int, plan: Plan) -> Plan:
+    """In some seeds, found the cluster with another number of copies than three."""
+    rng = rng_of(seed, "number of copies")
+    if rng.random() >= OTHER_COPIES_SHARE or plan.nodes == 1:
+        return plan
+    copies = rng.choice((1, 2, 4, 5))
+    return replace(plan, copies=copies, nodes=max(plan.nodes, copies))
+
+
+def with_speeds(seed: int, plan: Plan) -> Plan:
+    """In some seeds, make disks or links slow for good. These seeds all have a liveness phase."""
+    rng = rng_of(seed, "speeds")
+    if rng.random() >= SLOW_SHARE:
+        return plan
+    slow = rng.choice(("disk", "disk", "link", "both"))
+    speeds = Speeds(
+        sync_seconds=0.0 if slow == "link" else rng.choice((0.3, 0.6, 0.6, 2.0, 5.0)),
+        bytes_per_s=inf if slow == "disk" else rng.choice((125_000, 125_000, 1_250_000)),
+        on_all=rng.random() < 0.5,
+    )
+    if speeds.sync_seconds:
+        # Each page of a copy waits for an fsync. Slow timers save CPU time in these long runs.
+        plan = replace(plan, knobs=plan.knobs._replace(chunk_rows=128, slow=4))
+    return replace(plan, speeds=speeds, liveness=plan.liveness or _draw_liveness(rng))
+
+
+def _draw_liveness(rng: Random) -> LivenessPlan:
     faults = tuple(
         LastingFault(rng.choice(LASTING_FAULTS), rng.choice(("in", "out", "both")))
         for _ in range(rng.choice((1, 2, 2)))
     )
-    liveness = LivenessPlan(
+    return LivenessPlan(
         faults,
         is_busy=rng.random() < 0.7,
         step=rng.choice(("Lock", "Vote", "Finish", "Finished")),
         idle_seconds=rng.choice((0.01, 1.0, 4.0, 11.0)),
     )
-    return replace(plan, liveness=liveness)
 
 
 def _with_one_node(plan: Plan, rng: Random) -> Plan:

@@ -41,7 +41,9 @@ class PlanWithPoints(Plan):
 def with_points(seed: int, plan: Plan) -> PlanWithPoints:
     """Add a continuous backup to a seed's plan."""
     parts = {field.name: getattr(plan, field.name) for field in fields(plan)}
-    return PlanWithPoints(**parts, point_seconds=rng_of(seed, "points").choice((0.2, 0.7, 2.0)))
+    seconds = rng_of(seed, "points").choice((0.2, 0.7, 2.0))
+    seconds += 4 * plan.speeds.sync_seconds if plan.speeds else 0  # such a run is much longer
+    return PlanWithPoints(**parts, point_seconds=seconds)
 
 
 class Points:

@@ -51,6 +51,7 @@ class Shrinker:
     def shrink(self) -> Plan:
         """Leave out what can be left out; stop after `RUNS_MAX` runs."""
         self._try(lambda plan: replace(plan, liveness=None))
+        self._try(lambda plan: replace(plan, speeds=None))
         self._try(lambda plan: replace(plan, observers=0))
         self._try(lambda plan: replace(plan, transactions=None))
         self._try(_with_reliable_steps)

@@ -5,6 +5,7 @@ draws a `tests.simulation.plan.Plan`. As in TigerBeetle's VOPR, a run has three 
 chaos only safety is required. Then all faults stop, and everything must heal within a time limit.
 Then everything is read once more and the whole history is judged. Some seeds have a fourth part
 after the chaos, in which a minority stays faulty and work must go on (`tests.simulation.liveness`).
+Some have slow disks or links (`tests.simulation.slowness`).
 
 While the simulation runs, `tests.simulation.auditor` checks what must always hold. After it has
 healed, every slot must be where the topology wants it, and all replicas must be equal. No operation
@@ -16,7 +17,7 @@ Each point of a continuous backup must equal a full read of its snapshot.
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,7 @@ from tests.simulation.phantoms import Phantoms, faults_of
 from tests.simulation.plan import draw_plan, rng_of
 from tests.simulation.points import PlanWithPoints, Points
 from tests.simulation.process_loop import Universe, Violation
+from tests.simulation.slowness import Slowness
 from tests.simulation.steps import Steps
 from tests.simulation.workload import ODD_JOBS, TTL_S, Customer, History
 
@@ -87,7 +89,7 @@ class World:
         )
         settings = MachineSettings(
             *(SLOT_COUNT, plan.sync_seconds, plan.slow_sync_chance, plan.knobs.scrub_bytes_per_s),
-            *(plan.knobs.log_bytes, plan.knobs.log_minutes),
+            *(plan.knobs.log_bytes, plan.knobs.log_minutes, plan.copies),
         )
         self.machines = [
             Machine(
@@ -115,6 +117,9 @@ class World:
         self.backups = Backups(self)
         self.points: Points | None = None
         self.liveness: Liveness | None = None
+        self._slowness = Slowness(self, plan.speeds) if plan.speeds else None
+        self.allowance_s = 0.0
+        """Added to the limits on progress in a seed with slow disks or links."""
         self._last_look = 0
         self._healed_at = 0.0
         self.serving_seconds = 0.0
@@ -152,11 +157,14 @@ class World:
             self.universe.run(self.universe.now + first_round)
             tasks = self._start_customers()
             with self._taking_points():
-                self._suffer()
-                self._demand_liveness()
+                with self._slowness.applied() if self._slowness else nullcontext():
+                    self._suffer()
+                    self._demand_liveness()
                 self._heal(tasks)
             self._look_back()
             self._judge()
+            if self._slowness:
+                self._slowness.demand_copy()
         return self.trace
 
     @property
@@ -175,11 +183,11 @@ class World:
         for observer in self.observers:
             observer.start()
         if self.plan.transactions:
-            self._call("the opening of the bank", self.bank.open(self.callers[0].client))
+            self.call("the opening of the bank", self.bank.open(self.callers[0].client))
         if self.phantoms.root:
-            self._call("the first put", self.phantoms.open(self.callers[0].client, CALM_TIMEOUT_S))
+            self.call("the first put", self.phantoms.open(self.callers[0].client, CALM_TIMEOUT_S))
 
-    def _call(self, what: str, work: Coroutine[Any, Any, None]) -> None:
+    def call(self, what: str, work: Coroutine[Any, Any, None]) -> None:
         """Let the first client do this while there are no faults."""
         task = self.callers[0].process.spawn(work)
         if not self.universe.run(self.universe.now + CLIENTS_S_MAX, task.done):
@@ -359,6 +367,14 @@ class World:
         self.equal_seconds = max(universe.now - self._healing_since(), 0.0)
         self.auditor.look()
 
+    def demand_repair(self, seconds: float) -> None:
+        """Start the stopped nodes; all replicas must be equal within this time from now."""
+        self._healed_at = self.universe.now
+        if not self._settles(seconds, self._is_mended):
+            why = "; ".join(self.auditor.unequal())
+            raise Violation(f"not copied within {seconds + self.allowance_s:g} s: {why}")
+        self.auditor.look()
+
     def _last_fault_ends(self) -> float:
         """Return the end of the last fault: now, or the end of the last sync on a slow disk.
 
@@ -384,7 +400,7 @@ class World:
     def _settles(self, seconds: float, is_well: Callable[[], bool]) -> bool:
         """Whether the condition holds at some moment within the limit."""
         universe = self.universe
-        while universe.now < self._healing_since() + seconds:
+        while universe.now < self._healing_since() + seconds + self.allowance_s:
             if is_well():
                 return True
             self._care()
@@ -401,11 +417,11 @@ class World:
             table.seeds = table.addresses = running  # all nodes that it knows have left the cluster
         universe.run(universe.now + 2 * TTL_S)  # so that no key expires between two checks
         self._last_look = len(self.history.events)
-        self._call("the last look", last.read_all(self.history.keys()))
+        self.call("the last look", last.read_all(self.history.keys()))
         if self.plan.transactions:
-            self._call("the last audit", self.bank.close(self.callers[0].client))
+            self.call("the last audit", self.bank.close(self.callers[0].client))
         if self.phantoms.root:
-            self._call("the last scan", self._close_phantoms())
+            self.call("the last scan", self._close_phantoms())
         until = universe.now + CLIENTS_S_MAX
         while unheard := next(self._unheard(), ""):
             if universe.now > until:
