@@ -11,6 +11,7 @@ The work is done in *steps* of a few milliseconds, in which the due slots take t
 begins a step, and if more is due, the next one follows as soon as its deletes have committed. So
 an idle node is not held back by the timer, and the replicas are not overrun. Under load, ticks are
 long and steps are rare, so a step may also do twice the work that recent writes will cause.
+Beyond that work, a step ends once it has waited `STEP_WAIT_US` for the disk.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from kvstore.cluster.limits import EXPIRY_EXTRA_KEYS_MAX, EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX
 from kvstore.cluster.records import expires_at_ms, expiry_work
 from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.replication.store import Damage, check_intact
+from kvstore.cluster.replication.store import STEP_WAIT_US, Damage, check_intact
 from kvstore.cluster.replication.writes import delete_expired, note_expiry
 
 if TYPE_CHECKING:
@@ -54,6 +55,23 @@ class _Due(NamedTuple):
     misplaced: list[tuple[bytes, int, int]]
     """Keys that the index lists as due, but that are not deleted now: (key, time in the index, new
     time or 0)."""
+
+
+class _Budget:
+    """The work that one step may still do. A small record costs 1 (`expiry_work`).
+
+    Waits for the disk never cut the ``credit`` for recent writes, or expiry would fall behind them.
+    """
+
+    def __init__(self, credit: int, ctx: Context) -> None:
+        self.left = EXPIRY_TICK_KEYS_MAX + credit
+        self._waited_us = ctx.store.waited_us
+        self._until_us = self._waited_us() + STEP_WAIT_US
+
+    def allows_more_than(self, work: int) -> bool:
+        """Return whether the step may continue after this much further work."""
+        left = self.left - work
+        return left >= EXPIRY_TICK_KEYS_MAX or (left > 0 and self._waited_us() < self._until_us)
 
 
 class Expiry:
@@ -94,27 +112,22 @@ class Expiry:
         if not self._due_slots and _is_any_due(ctx):
             self._due_slots.extend(n for n, ms in ctx.expiries.items() if ms <= ctx.unix_ms)
         credit = min(2 * ctx.expiry_work, EXPIRY_EXTRA_KEYS_MAX)
-        found, left = self._find(EXPIRY_TICK_KEYS_MAX + credit, ctx)
+        budget = _Budget(credit, ctx)
+        found = self._find(budget, ctx)
         self._awaited = None
         # Only after all reads: reading the index after a write costs an extra batch.
         for due in found:
             self._delete_due(due, ctx)
         is_due = bool(self._due_slots) or _is_any_due(ctx)
-        ctx.expiry_work = max(min(credit, left), 0) // 2 if is_due else 0
+        ctx.expiry_work = max(min(credit, budget.left), 0) // 2 if is_due else 0
         if not is_due:
             self._awaited = None
         self.is_behind = is_due or not ctx.store.has_expiry_index
 
-    def _find(self, work: int, ctx: Context) -> tuple[list[_Due], int]:
-        """Collect the expired keys of the slots that are queued for an expiry check.
-
-        ``work`` is the budget for this call; a small record costs 1 (`expiry_work`).
-
-        Returns:
-            The keys found, grouped by slot, and the unused part of the budget.
-        """
+    def _find(self, budget: _Budget, ctx: Context) -> list[_Due]:
+        """Collect the expired keys of the slots that are queued for an expiry check."""
         found: list[_Due] = []
-        while self._due_slots and work > 0:
+        while self._due_slots and budget.allows_more_than(0):
             number = self._due_slots.popleft()
             slot = self._slots[number]
             primary = slot.role if slot is not None else None
@@ -123,9 +136,9 @@ class Expiry:
             elif slot.serving is not None and not self._is_in_flight(number):
                 due = _Due(slot, primary, expired=[], misplaced=[])
                 found.append(due)
-                read = _read_due(due, work, ctx)
-                work -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else EMPTY_CHECK_WORK
-        return found, work
+                read = _read_due(due, budget, ctx)
+                budget.left -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else EMPTY_CHECK_WORK
+        return found
 
     def _delete_due(self, due: _Due, ctx: Context) -> None:
         slot, primary, expired, misplaced = due
@@ -154,12 +167,12 @@ def _is_any_due(ctx: Context) -> bool:
     return bool(ctx.expiries) and min(ctx.expiries.values()) <= ctx.unix_ms
 
 
-def _read_due(due: _Due, work_max: int, ctx: Context) -> int:
+def _read_due(due: _Due, budget: _Budget, ctx: Context) -> int:
     """Collect one slot's expired keys from the expiry index, and schedule the slot's next check.
 
     Args:
         due: Names the slot, and receives the keys.
-        work_max: Reading stops at this total cost. A small record costs 1 (`expiry_work`).
+        budget: Says when reading stops. At least one key is read.
         ctx: The node's shared state, with the store.
 
     Returns:
@@ -172,7 +185,7 @@ def _read_due(due: _Due, work_max: int, ctx: Context) -> int:
     ctx.expiries.pop(number, None)
     try:
         for listed_ms, key in ctx.store.expiring(prefix):
-            if listed_ms > now_ms or work >= work_max:
+            if listed_ms > now_ms or (work and not budget.allows_more_than(work)):
                 note_expiry(number, listed_ms, ctx)
                 break
             at_ms, record = _read_expiry(prefix, key, ctx)
