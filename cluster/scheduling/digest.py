@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.replication.store import Prefix, Store
+    from kvstore.cluster.replication.store import Store
 
 RANGE_BYTES = 65_536
 """Size at which a compared key range ends: half a millisecond of work on each replica."""
@@ -66,25 +66,31 @@ class Verdict(NamedTuple):
     unclear: frozenset[NodeId]
 
 
-def measure(
-    store: Store, prefix: Prefix, begin: bytes, *, hidden: bool = False
-) -> tuple[int, bytes, int]:
-    """Choose the next range of a slot's keys, starting at ``begin``, to check for damage.
+class Range(NamedTuple):
+    """A range that the primary has chosen for a comparison, with the primary's own digest."""
 
-    The replicas each hash this range and compare the hashes. ``prefix`` is the prefix of the slot's
-    keys in the store. If ``hidden`` is set, the store's internal records are included.
+    rows: int
+    end: bytes
+    """The exclusive end; empty for the last range of the records, or of the log."""
+    size_bytes: int
+    own: RangeDigest
 
-    Returns:
-        The range's number of records, its exclusive end key and its size in bytes. The end key is
-        empty for the slot's last range.
+
+def next_range(slot: Slot, begin: bytes, ctx: Context) -> Range:
+    """Choose and hash the range that starts at ``begin``, which is a key or a `log_range`.
 
     Raises:
         Damage: the range cannot be read.
     """
-    found = store.scan(prefix, begin, RANGE_BYTES, RANGE_BYTES, hidden=hidden)
-    size = scanned_bytes(prefix, found)
+    if begin.startswith(LOG_RANGE):
+        entries = _log_entries_of_range(slot, begin, ctx.store)
+        end = log_range(slot, entries[-1][0]) if entries else b""
+        size = sum([len(entry) for _, entry in entries])
+        return Range(len(entries), end, size, examine(slot, begin, end, len(entries), ctx))
+    found = ctx.store.scan(slot.prefix, begin, RANGE_BYTES, RANGE_BYTES, hidden=True)
+    size = scanned_bytes(slot.prefix, found)
     end = found[-1][0] + b"\0" if size >= RANGE_BYTES else b""
-    return len(found), end, size
+    return Range(len(found), end, size, _hash_records(slot, found, end, ctx))
 
 
 def log_range(slot: Slot, above: int) -> bytes:
@@ -99,21 +105,6 @@ def log_range(slot: Slot, above: int) -> bytes:
     """
     above = max(above, slot.log_begin - 1)
     return b"" if is_recent(slot, above) else LOG_RANGE + above.to_bytes(8, "big")
-
-
-def measure_log(slot: Slot, begin: bytes, store: Store) -> tuple[int, bytes, int]:
-    """Choose the next range of a slot's log entries to check for damage.
-
-    The replicas each hash this range and compare the hashes. ``begin`` is the sequence number after
-    which the range starts, encoded as bytes by `log_range`.
-
-    Returns:
-        The number of entries in the range, the ``begin`` of the following range (empty if there is
-        none), and the size of the entries in bytes.
-    """
-    entries = _log_entries_of_range(slot, begin, store)
-    end = log_range(slot, entries[-1][0]) if entries else b""
-    return len(entries), end, sum([len(entry) for _, entry in entries])
 
 
 def _log_entries_of_range(slot: Slot, begin: bytes, store: Store) -> list[tuple[int, bytes]]:
@@ -132,14 +123,23 @@ def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> Ra
     If ``begin`` is a pseudo-key from `log_range`, log entries are hashed instead of records. If the
     data is damaged, the result describes the damage and has no hash.
     """
-    digest = blake2b(digest_size=_DIGEST_BYTES)
     try:
         if begin.startswith(LOG_RANGE) and slot.long_begin:
-            digest.update(_joined(_log_entries_of_range(slot, begin, ctx.store)))
-            return RangeDigest(digest.digest(), "")
+            entries = _joined(_log_entries_of_range(slot, begin, ctx.store))
+            return RangeDigest(blake2b(entries, digest_size=_DIGEST_BYTES).digest(), "")
         found = ctx.store.scan(slot.prefix, begin, rows + 1, hidden=True)
-        if end:
-            found = [row for row in found if row[0] < end]
+    except Damage as damage:
+        return RangeDigest(b"", str(damage))
+    if end:
+        found = [row for row in found if row[0] < end]
+    return _hash_records(slot, found, end, ctx)
+
+
+def _hash_records(
+    slot: Slot, found: list[tuple[bytes, bytes]], end: bytes, ctx: Context
+) -> RangeDigest:
+    digest = blake2b(digest_size=_DIGEST_BYTES)
+    try:
         if not are_intact([record for _, record in found]):
             for key, record in found:
                 check_intact(key, record)
