@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -13,6 +12,7 @@ import click
 import kvstore
 from kvstore import recipes
 from scripts.common.page import page_option, publish, table
+from scripts.common.processes import wait_for_compactions
 from scripts.common.runner import measuring
 
 if TYPE_CHECKING:
@@ -80,15 +80,15 @@ def _measure(path: Path, megabytes: int) -> Iterator[list[str]]:
                 {f"doc:{batch}:{n}": os.urandom(VALUE_BYTES) for n in range(MB // VALUE_BYTES)}
             )
     with _open(path):
-        _wait_for_compactions()
+        wait_for_compactions(os.getpid())
     for name, (run_period, prefix) in WORKLOADS.items():
         before = _written_bytes()
         for period in range(PERIODS):
             with _open(path) as db:
                 run_period(db, period)
-                _wait_for_compactions()
+                wait_for_compactions(os.getpid())
         with _open(path) as db:
-            _wait_for_compactions()
+            wait_for_compactions(os.getpid())
             began = time.process_time()
             list(db.scan(prefix, ordered=True, limit=10))
             page_s = time.process_time() - began
@@ -110,19 +110,6 @@ def _open(path: Path) -> kvstore.Client:
 def _written_bytes() -> int:
     counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
     return int(counters["wchar"])
-
-
-def _wait_for_compactions() -> None:
-    """Wait until RocksDB's threads have been asleep for several checks in a row."""
-    idle_checks = 0
-    while idle_checks < 5:
-        time.sleep(0.02)
-        idle_checks += 1
-        for thread in Path("/proc/self/task").glob("*/stat"):
-            with suppress(OSError):  # the thread has ended
-                name, _, fields = thread.read_text().rpartition(") ")
-                if "(rocksdb:" in name and not fields.startswith("S"):
-                    idle_checks = 0
 
 
 if __name__ == "__main__":

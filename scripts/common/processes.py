@@ -1,0 +1,30 @@
+"""Observe the processes that a benchmark measures. Linux only."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from kvstore.cli.local.local_cluster import LocalNode
+
+
+def pid_of(node: LocalNode) -> int:
+    """Return the process id of a node that was started."""
+    assert node.process is not None
+    return node.process.pid
+
+
+def wait_for_compactions(pid: int) -> None:
+    """Wait until RocksDB's threads have been asleep for several checks in a row."""
+    idle_checks = 0
+    while idle_checks < 5:
+        time.sleep(0.02)
+        idle_checks += 1
+        for thread in Path(f"/proc/{pid}/task").glob("*/stat"):
+            with suppress(OSError):  # the thread has ended
+                name, _, fields = thread.read_text().rpartition(") ")
+                if "(rocksdb:" in name and not fields.startswith("S"):
+                    idle_checks = 0

@@ -1,0 +1,94 @@
+"""Run the parts of the benchmark, and write their tables.
+
+Each result is kept in a file, so that parts and sizes can be measured in separate runs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from scripts.common.machine import measured_with
+from scripts.common.page import page_option, publish, table, write_markdown
+from scripts.common.runner import dir_option, measuring
+from scripts.size.cold_disk import measure_cold
+from scripts.size.growth import Figures, measure_embedded, measure_node
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+SIZES: Final = (100_000, 1_000_000, 10_000_000)
+STORES: Final[dict[str, Callable[[Path, int], Figures]]] = {
+    "node": measure_node,
+    "embedded": measure_embedded,
+    "sqlite3": partial(measure_embedded, is_sqlite=True),
+}
+PARTS: Final = (*STORES, "cold")
+TABLES: Final = {"node": ("node",), "embedded": ("embedded", "sqlite3")}
+"""The stores in each table of the page."""
+
+
+@click.command()
+@click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS)
+@click.option("--keys", "sizes", type=click.IntRange(1), multiple=True, default=SIZES)
+@click.option(
+    "--out",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="var/bench-size",
+    show_default=True,
+    help="Keep the results here. The tables also show those of earlier runs.",
+)
+@dir_option
+@page_option
+def main(
+    parts: tuple[str, ...],
+    sizes: tuple[int, ...],
+    out: Path,
+    parent: Path | None,
+    page: Path | None,
+) -> None:
+    """Measure how costs grow with the number of keys, and with a slow disk."""
+    for store in filter(parts.__contains__, STORES):
+        (out / store).mkdir(parents=True, exist_ok=True)
+        for keys in sizes:
+            click.echo(f"{store} with {keys:,} keys ...", err=True)
+            with measuring(parent) as directory:
+                result = {"source": measured_with(), "figures": STORES[store](directory, keys)}
+            (out / store / f"{keys}.json").write_text(json.dumps(result, indent=2))
+    for mark, stores in TABLES.items():
+        if text := _table_of(out, stores):
+            click.echo(f"{text}\n")
+            if page is not None:
+                write_markdown(page, mark, text)
+    if "cold" in parts:
+        with measuring(parent) as directory:
+            text = measure_cold(directory)
+        publish(page, "cold", text, f"The load average was {os.getloadavg()[1]:.1f}.")
+
+
+def _table_of(out: Path, stores: tuple[str, ...]) -> str:
+    """Format the kept results of these stores, or return an empty text if there are none."""
+    results = {
+        f"{store}, {int(file.stem):,}": json.loads(file.read_text())
+        for store in stores
+        for file in sorted((out / store).glob("*.json"), key=lambda file: int(file.stem))
+    }
+    if not results:
+        return ""
+    columns = [result["figures"] for result in results.values()]
+    lines = [[row, *(_rounded(column[row]) for column in columns)] for row in columns[0]]
+    sources = dict.fromkeys(result["source"] for result in results.values())
+    return "\n".join([table(["keys", *results], lines), *sources])
+
+
+def _rounded(figure: float) -> str:
+    return f"{figure:,.0f}" if figure >= 10 else f"{round(figure, 3):.2g}"
+
+
+if __name__ == "__main__":
+    main()
