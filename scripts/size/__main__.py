@@ -17,7 +17,7 @@ from scripts.common.machine import measured_with
 from scripts.common.page import page_option, publish, table, write_markdown
 from scripts.common.runner import dir_option, measuring
 from scripts.size.cold_disk import measure_cold
-from scripts.size.growth import Figures, measure_embedded, measure_node
+from scripts.size.growth import Figures, measure_embedded, measure_node, rounded
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,13 +81,9 @@ def _table_of(out: Path, stores: tuple[str, ...]) -> str:
     if not results:
         return ""
     columns = [result["figures"] for result in results.values()]
-    lines = [[row, *(_rounded(column[row]) for column in columns)] for row in columns[0]]
+    lines = [[row, *(rounded(column[row]) for column in columns)] for row in columns[0]]
     sources = dict.fromkeys(result["source"] for result in results.values())
     return "\n".join([table(["keys", *results], lines), *sources])
-
-
-def _rounded(figure: float) -> str:
-    return f"{figure:,.0f}" if figure >= 10 else f"{round(figure, 3):.2g}"
 
 
 if __name__ == "__main__":

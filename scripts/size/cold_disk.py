@@ -23,7 +23,7 @@ from scripts.common.cluster import new_cluster, running
 from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
 from scripts.common.page import table
 from scripts.common.processes import pid_of, wait_for_compactions
-from scripts.size.growth import PAGE_KEYS, TIMEOUT_S, key_of
+from scripts.size.growth import PAGE_KEYS, TIMEOUT_S, key_of, rounded
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -101,7 +101,7 @@ def _compare(new: LocalCluster, old: LocalCluster, name: str, latency_ms: float)
     for cluster in [new, old] * ROUNDS:
         rounds[cluster].append(asyncio.run(_round(cluster, name, latency_ms)))
     medians = [map(median, zip(*each, strict=True)) for each in rounds.values()]
-    return [f"{today:,.1f} ({before:,.1f})" for today, before in zip(*medians, strict=True)]
+    return [f"{rounded(now)} ({rounded(before)})" for now, before in zip(*medians, strict=True)]
 
 
 async def _round(cluster: LocalCluster, name: str, latency_ms: float) -> Round:

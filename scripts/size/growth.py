@@ -54,6 +54,11 @@ def key_of(number: int) -> str:
     return f"user:{number:09}"
 
 
+def rounded(figure: float) -> str:
+    """Format a figure as a whole number, or with two digits if it is small."""
+    return f"{figure:,.0f}" if figure >= 10 else f"{round(figure, 3):.2g}"
+
+
 def measure_node(directory: Path, keys: int) -> Figures:
     """Load a node, call it, kill it, back it up, and let a second node copy all its keys."""
     with running(new_cluster(directory / "nodes", nodes=1, more=1)) as cluster:

@@ -12,8 +12,10 @@ from kvstore.cluster.records import HEAD_BYTES_MAX
 from kvstore.cluster.replication import merge
 from kvstore.cluster.replication.messages import Confirmed, Step
 from kvstore.cluster.replication.steps import CoordinationId, Lock
+from kvstore.cluster.replication.store import STEP_WAIT_US
 from kvstore.node.ports.checks import _check_scan
 from tests.cluster.test_rules_transactions import B, Slots
+from tests.support.cold_store import make_cold
 from tests.support.core_harness import Cluster
 
 VALUE = msgspec.Raw(msgspec.msgpack.encode(bytes(1_000)))
@@ -119,3 +121,16 @@ def test_r23_a_slot_with_a_lock_in_the_range_is_left_out():
 def test_a_malformed_merge_is_refused(op):
     assert _check_scan(merge_of(0, 255), slot_count=256) is None
     assert _check_scan(op, slot_count=256)
+
+
+@pytest.mark.parametrize(("wait_us", "served"), [(100, 12), (1_000, 8), (50_000, 4)])
+def test_slots_are_left_out_after_waits_for_the_disk(wait_us, served):
+    c = Cluster(owners=((1, 2, 3),) * 13)
+    make_cold(c.nodes[1].store, wait_us)
+    assert array("H", answer_to(c, merge_of(*range(12))).served).tolist() == [*range(served)]
+
+
+def test_a_page_ends_after_waits_for_the_disk(c):
+    assert listed(c, bytes_max=6_000) == (b"abcdef", [0, 1, 2], True)
+    make_cold(c.nodes[1].store, STEP_WAIT_US)
+    assert listed(c, bytes_max=6_000) == (b"ab", [0, 1, 2], True)

@@ -23,6 +23,8 @@ from kvstore.cluster.replication.reads import (
     READ_FIRST,
 )
 from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.node.routing.bulk_traffic import SLICE_BYTES
+from tests.support.cold_store import make_cold
 from tests.support.core_harness import Cluster
 
 SLOTS = 4
@@ -339,3 +341,20 @@ def test_only_a_member_completes_the_quorum():
     assert not forward(cluster, votes, sender=4)
     assert vote(cluster, sender=4) == b""
     assert forward(cluster, votes)
+
+
+def test_many_keys_on_a_cold_disk_are_left_to_the_router(cluster):
+    node = cluster.nodes[1]
+    make_cold(node.store)
+    before = node.table.reads.work_bytes
+    assert not read(cluster)
+    assert node.store.waited_us() == READ_FIRST * 1_000
+    assert node.table.reads.work_bytes - before > SLICE_BYTES, "such waits end the router's slice"
+
+
+def test_short_waits_for_the_disk_do_not_split_a_read(cluster):
+    make_cold(cluster.nodes[1].store, wait_us=100)
+    assert read(cluster)
+    cluster.settle()
+    [(_, records)] = cluster.nodes[1].gets
+    assert [record is None for record in records] == [n % 3 == 0 for n in range(len(KEYS))]

@@ -11,6 +11,7 @@ from kvstore.cluster.scheduling.digest import RANGE_BYTES
 from kvstore.node.views.key_count import SAMPLE_SLOTS, KeyCount
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
+from tests.support.cold_store import make_cold
 
 SLOTS, KEYS = 4 * SAMPLE_SLOTS, 5
 WRONG = 1_000_000
@@ -209,3 +210,9 @@ def test_a_copy_that_was_deleted_to_make_room_has_no_keys(counted: CountedSlots)
     slot.is_emptied = False
     counted.put(slot, KEYS + 1)
     assert counted.estimate() == (SLOTS * KEYS + 1, True)
+
+
+def test_waits_for_the_disk_use_up_the_budget(counted: CountedSlots) -> None:
+    make_cold(counted.store, wait_us=25_000)
+    counted.tick()
+    assert 0 < counted.store.waited_us() <= 1_000 * counted.now_ms / 20

@@ -29,6 +29,7 @@ from kvstore.node.views.health import Health
 from kvstore.storage.engine import EngineError, Table, TableDamage
 from tests.simulation.machines import SimClock
 from tests.simulation.process_loop import Universe
+from tests.support.cold_store import make_cold
 from tests.support.core_harness import SLOT, Cluster
 
 TICK_MS = 50
@@ -421,3 +422,15 @@ def test_a_bad_block_in_the_index_is_reported(method, error, is_reported, monkey
     ticks(c, 3)
     problems = Health(node.table, None, node.engine, str, SimClock(Universe())).problems()
     assert any("the expiry index has a bad block" in line for line in problems) == is_reported
+
+
+@pytest.mark.parametrize(("recent_writes", "deleted"), [(0, 5), (10, 21)])
+def test_waits_for_the_disk_end_a_step_that_has_kept_up_with_writes(recent_writes, deleted):
+    c = Cluster()
+    fill(c, 50)
+    make_cold(c.nodes[1].store)
+    c.nodes[1].table._ctx.expiry_work = recent_writes
+    c.pass_time(200)
+    assert len(keys(c, 1)) == 50 - deleted
+    c.settle()
+    assert keys(c, 1) == []

@@ -40,6 +40,7 @@ from kvstore.cluster.scheduling.digest import RANGE_BYTES, RangeDigest, judge
 from kvstore.cluster.scheduling.scrub import NOBODY, RECHECK_MS
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
+from tests.support.cold_store import make_cold
 from tests.support.core_harness import MEMBERS, SLOT, ClientCall, Cluster
 
 if TYPE_CHECKING:
@@ -592,3 +593,45 @@ def test_damage_of_an_only_copy_is_reported() -> None:
     cluster.settle()
     assert isinstance(asked.answer, Failed)
     assert asked.answer.code is Code.CORRUPT
+
+
+def quiet_cluster(monkeypatch, slots):
+    """Return a cluster whose first slot has many ranges, each with enough rows for a step."""
+    monkeypatch.setattr(scrub, "STEP_ROWS", 4)
+    monkeypatch.setattr(scrub, "BURST_BYTES", 8 * RANGE_BYTES)
+    cluster = Cluster(owners=(MEMBERS,) * slots)
+    for n in range(80):
+        cluster.put(1, b"k%02d" % n, bytes(RANGE_BYTES // 4))
+    cluster.settle()
+    return cluster
+
+
+def ranges_of_tick(cluster, after_ms):
+    cluster.pass_time(after_ms)
+    ranges = len(cluster.sent(1, 3, Compare))
+    cluster.settle()
+    return ranges
+
+
+@pytest.mark.parametrize("slots", [2, 8])
+def test_a_quiet_node_reads_its_share_in_short_steps_and_then_rests(monkeypatch, slots):
+    cluster = quiet_cluster(monkeypatch, slots)
+    steps = [ranges_of_tick(cluster, 1_000)]
+    while cluster.nodes[1].table.scrub.is_behind:
+        steps.append(ranges_of_tick(cluster, 50))
+    assert steps == [1] * slots
+
+
+def test_a_high_rate_makes_steps_longer(monkeypatch):
+    cluster = quiet_cluster(monkeypatch, slots=8)
+    cluster.nodes[1].table.scrub.bytes_per_s = 3 * RANGE_BYTES * scrub.STEPS_PER_S
+    assert ranges_of_tick(cluster, 1_000) == 3
+
+
+def test_all_copies_together_wait_for_the_disk_for_a_twentieth_of_the_time(monkeypatch):
+    cluster = quiet_cluster(monkeypatch, slots=8)
+    stores = [node.store for node in cluster.nodes.values()]
+    for store in stores:
+        make_cold(store, wait_us=10_000)
+    run_scrub(cluster, seconds=6)
+    assert sum(store.waited_us() for store in stores) == pytest.approx(6e6 / 20, rel=0.15)

@@ -1,0 +1,43 @@
+"""The clock of waits for the disk, and the reads of the engine that it limits."""
+
+from contextlib import closing
+from itertools import count
+from types import SimpleNamespace
+
+from kvstore.storage import disk_waits
+from kvstore.storage.engine import Table
+from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.waste import Waste
+
+
+def test_only_time_off_the_cpu_with_disk_reads_counts(monkeypatch):
+    thread = SimpleNamespace(now=0, cpu_s=0, blocks=0)
+    monkeypatch.setattr(disk_waits, "perf_counter", lambda: thread.now)
+    monkeypatch.setattr(disk_waits, "thread_time", lambda: thread.cpu_s)
+    monkeypatch.setattr(disk_waits, "_blocks_read", lambda: thread.blocks)
+    waits = disk_waits.DiskWaits()
+    thread.now += 1
+    assert waits.waited_us() == 0
+    thread.now += 0.005
+    thread.cpu_s += 0.002
+    thread.blocks += 8
+    assert waits.waited_us() == 3_000
+    thread.now += 1
+    assert waits.waited_us() == 3_000
+
+
+def test_a_search_for_unused_prefixes_ends_early(tmp_path):
+    prefixes = [b"%02da" % number for number in range(50)]
+    with closing(RocksEngine(tmp_path)) as engine:
+        batch = engine.batch()
+        batch.change(Table.RECORDS, [(b"%02db" % number, b"") for number in range(50)])
+        engine.write(batch)
+        engine.waited_us = count(step=1_000).__next__
+        assert engine.unused(Table.RECORDS, prefixes, 1) == prefixes[:4]
+
+
+def test_few_writes_wait_for_the_estimate_of_the_waste():
+    sampled = []
+    waste = Waste(0, sampled.append, lambda: 1_000 * len(sampled))
+    waste.add([b"key"] * 1_000, [])
+    assert len(sampled) < 100
