@@ -127,6 +127,34 @@ async def test_a_watch_begins_without_reading_its_whole_backlog(site):
     assert sorted(await keys_of(poll, len(keys))) == sorted(keys)
 
 
+async def test_a_resumed_watch_is_not_empty_before_its_backlog_ends(site, caplog):
+    token = await site.token("k")
+    keys = await site.put_values("k", 300)
+    site.link.bytes_per_s = 2_000_000
+    poll = await site.watch("k", token)
+    polled = []
+    while event := await poll(0):
+        polled.append(event.key)
+    assert sorted(polled) == sorted(keys)
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("site", ["asyncio"], indirect=True)
+async def test_the_wait_for_a_backlog_ends_with_a_warning(site, caplog):
+    token = await site.token("k")
+    keys = await site.put_values("k", 200)
+    site.link.bytes_per_s = 150_000
+    poll = await site.watch("k", token)
+    begun = time.monotonic()
+    polled = []
+    while event := await poll(0):
+        polled.append(event.key)
+    assert time.monotonic() - begun == pytest.approx(5, abs=0.5)
+    polled += await keys_of(poll, len(keys) - len(polled))
+    assert sorted(polled) == sorted(keys)
+    assert caplog.text.count("still arriving") == 1
+
+
 async def test_changes_after_a_short_backlog_keep_their_values(site):
     token = await site.token("k")
     await site.near.put("k", 0)

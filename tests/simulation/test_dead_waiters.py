@@ -172,3 +172,23 @@ def test_a_waiter_far_back_keeps_waiting_through_an_outage(cluster):
     cluster.call(holder.release())
     cluster.pass_time(2 * DELAY_S_MAX)
     assert waiting.result() is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("dead", [0, 1])
+@pytest.mark.parametrize("interval_s", [0, 0.3, 1])
+def test_due_jobs_start_soon_beside_many_delayed_ones(cluster, monkeypatch, interval_s, dead):
+    monkeypatch.setattr("kvstore.recipes.aio.queue._FIND_PAUSE_S_PER_JOB", 10)
+
+    async def scenario(db):
+        mail = Mail(db)
+        mail.job_s = 3_600
+        await mail.put(delay=86_400)
+        for number in range(8):
+            await mail.put(delay=3 + number * interval_s)
+        await leave_places(mail.queue, dead)
+        for _ in range(8):
+            await mail.add_worker()
+        return await mail.longest_delay_s(8)
+
+    assert cluster.call(scenario(cluster.caller.client)) < 2
