@@ -87,6 +87,11 @@ def in_threads(work, arguments):
     raise errors.get()
 
 
+def light_row(*arguments, **options):
+    """Return a row with small calls, which must also go on while a node's link is slow."""
+    return Row(*arguments, **options, also_hides=("slow node",))
+
+
 class Cell:
     def __init__(self, row, site, *, is_idle):
         self.row = row

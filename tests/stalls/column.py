@@ -154,7 +154,7 @@ def main(fault, rows, plant, logs, folder):
         PLANTS[plant].apply(pytest.MonkeyPatch())
     gc.freeze()  # collections in the forks would copy every page
     with private_network() as network, ExitStack() as exits:
-        site = Site(network, Path(folder), Path(logs), exits)
+        site = Site(network, Path(folder), Path(logs), exits, faults.FAULTS[fault].durability)
         verdicts = run_cells(site, faults.FAULTS[fault], select_rows(rows))
     Path(folder, "verdicts").write_bytes(pickle.dumps(verdicts))
 

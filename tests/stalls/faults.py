@@ -6,8 +6,9 @@ import signal
 from collections.abc import Callable
 from typing import NamedTuple
 
+from scripts.faults.slow_disk import HUNG_SYNC_S, SLOW_SYNC_S, slow_disk
 from tests.stalls.network import Machine, Mark
-from tests.stalls.processes import BREAK_TASKS, send_signal, start
+from tests.stalls.processes import BREAK_TASKS, processes_of, send_signal, start
 from tests.stalls.site import BULK, SAMPLE, Site
 from tests.stalls.verdicts import PAUSE_S_MAX
 
@@ -21,6 +22,8 @@ class Fault(NamedTuple):
     must_be_hidden: bool
     """Whether work must go on. Otherwise it may also wait or fail, if it says why."""
     transfer_pause_s_max: float = PAUSE_S_MAX
+    durability: str = "os"
+    """That of the clusters. Without fsyncs, the rows do not wait for each other's writes."""
 
     def pause_s_max(self, row):
         return self.transfer_pause_s_max if row.cluster in (BULK, SAMPLE) else PAUSE_S_MAX
@@ -51,12 +54,23 @@ def slow_user(site):
     site.network.slow_down(Mark.OF_USER | Mark.TO_BUCKET, queues=1_000)
 
 
+def disk_fault(sync_s):
+    """Return the fault in which each fsync on n3's machine takes this long."""
+
+    def cause(site):
+        pids = [process.pid for process in processes_of(Machine.N3)]
+        site.repairs.enter_context(slow_disk(pids, sync_s))
+
+    return Fault(cause, must_be_hidden=True, durability="disk")
+
+
 def break_tasks(_):
     for machine in (Machine.N3, Machine.USER):
         send_signal(machine, BREAK_TASKS)
 
 
 def repair(site):
+    site.repairs.close()
     site.network.repair()
     send_signal(Machine.N3, signal.SIGCONT)
 
@@ -67,6 +81,8 @@ FAULTS = {
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
     "NAT forgets": Fault(lambda site: site.network.forget_connections(), must_be_hidden=True),
     "handover": Fault(hand_over, must_be_hidden=True),
+    "slow disk": disk_fault(SLOW_SYNC_S),
+    "hung disk": disk_fault(HUNG_SYNC_S),
     "slow node": Fault(
         slow_node, must_be_hidden=False, transfer_pause_s_max=SLOW_TRANSFER_PAUSE_S_MAX
     ),

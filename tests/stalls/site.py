@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 import pytest
@@ -63,13 +63,16 @@ class Site:
         folder: For data, which is removed afterwards.
         logs: For the output of all processes, which is kept.
         exits: Has what must be done at the end of the column.
+        repairs: Has what must be done at the end of the fault.
     """
 
-    def __init__(self, network, folder, logs, exits):
+    def __init__(self, network, folder, logs, exits, durability):
         self.network = network
         self.folder = folder
         self.logs = logs
         self.exits = exits
+        self.repairs = exits.enter_context(ExitStack())
+        self.durability = durability
         self.clusters = set()
         self.certs = folder / "certs"
         self.setup_log = logs / "setup.log"
@@ -103,7 +106,7 @@ class Site:
     def start_node(self, cluster, name, machine, entry):
         words = f"serve --name {name} {entry} --data-dir {self.folder}/{cluster.name}-{name}"
         words += f" --host {machine.host} --port {cluster.port} --http-port {cluster.http_port}"
-        words += " --durability os"
+        words += f" --durability {self.durability}"
         if cluster.has_tls:
             words += f" --certs {self.certs}/node"
         start_service(machine, self.logs / f"{cluster.name}-{name}.log", words)

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import redis
 
-from tests.stalls.cells import IDLE_S, Row, in_threads, sleep_until
+from tests.stalls.cells import IDLE_S, in_threads, light_row, sleep_until
 from tests.stalls.network import Machine
 from tests.stalls.processes import start
 from tests.stalls.site import REDIS_PORT, listens, redis_gateways
@@ -127,9 +127,9 @@ def two_replicas(cell):
 
 
 ROWS = [
-    Row("Redis commands", redis_commands, needs=(redis_gateways,)),
-    Row("Redis BLPOP", redis_blpop, push, needs=(redis_gateways,)),
-    Row("Redis pub/sub", redis_subscriber, publish, needs=(redis_gateways,)),
-    Row("models, new replica", new_model, can_be_busy=False),
-    Row("models, replica on n3", two_replicas),
+    light_row("Redis commands", redis_commands, needs=(redis_gateways,)),
+    light_row("Redis BLPOP", redis_blpop, push, needs=(redis_gateways,)),
+    light_row("Redis pub/sub", redis_subscriber, publish, needs=(redis_gateways,)),
+    light_row("models, new replica", new_model, can_be_busy=False),
+    light_row("models, replica on n3", two_replicas),
 ]

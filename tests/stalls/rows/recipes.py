@@ -7,7 +7,7 @@ from functools import partial
 
 import kvstore
 from kvstore import recipes
-from tests.stalls.cells import Row, in_threads, sleep_until
+from tests.stalls.cells import in_threads, light_row, sleep_until
 from tests.stalls.network import Machine
 from tests.stalls.processes import start
 
@@ -74,8 +74,8 @@ def replaced_workers(cell):
 
 
 ROWS = [
-    Row("locks", partial(take_turns, recipes.lock)),
-    Row("elections", partial(take_turns, election)),
-    Row("queues", queue_workers, put_jobs),
-    Row("queue, workers on n3", replaced_workers, put_job, can_be_busy=False),
+    light_row("locks", partial(take_turns, recipes.lock)),
+    light_row("elections", partial(take_turns, election)),
+    light_row("queues", queue_workers, put_jobs),
+    light_row("queue, workers on n3", replaced_workers, put_job, can_be_busy=False),
 ]
