@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.limits import PAUSE_MS_MAX
+from kvstore.cluster.limits import PAUSE_MS_MAX, TRANSACTION_STEPS
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.locks import PausedKeys
 from kvstore.cluster.replication.steps import Pause, Resume
@@ -81,8 +81,9 @@ class Pauses:
         _end(locks, [reader for reader in locks.pauses if reader[0] == node])
 
     def tick(self, locks: SlotLocks) -> None:
-        """End the write pauses that have lasted for `PAUSE_MS_MAX`."""
-        oldest_ms = self._ctx.now_ms - PAUSE_MS_MAX
+        """End the write pauses that have lasted for `PAUSE_MS_MAX`, or longer on slow disks."""
+        commit_ms = self._ctx.speeds.commit_ms(locks.slot.config.members)
+        oldest_ms = self._ctx.now_ms - PAUSE_MS_MAX - TRANSACTION_STEPS * commit_ms
         _end(locks, [reader for reader, each in locks.pauses.items() if each.since_ms <= oldest_ms])
 
 

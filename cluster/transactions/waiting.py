@@ -3,7 +3,8 @@
 A lock normally lasts for a few fsyncs, so waiting is cheaper than a refusal and a retry. But a lock
 whose home has failed lasts until that slot is back. Calls that waited for it would use up the
 node's limit of requests, and their callers would only learn of a timeout. So nothing waits for more
-than a second, or for a lock that is older than that, and the refusal names the home.
+than a second, or for a lock that is older than that, and the refusal names the home. With slow
+disks, the time for the fsyncs of one transaction is added (rule 37).
 
 Waiters are looked at in the order of their arrival whenever an obstacle has gone. One that meets
 another obstacle keeps its place and its deadline.
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.limits import LOCK_WAIT_MS_MAX
+from kvstore.cluster.limits import LOCK_WAIT_MS_MAX, TRANSACTION_STEPS
 from kvstore.cluster.replication.locks import Waiter
 from kvstore.cluster.replication.slot import HELD_CALLS_MAX, Call
 from kvstore.cluster.transactions import deadlocks, failures
@@ -41,7 +42,7 @@ class Waiting:
         Return an error instead if the wait has timed out or could deadlock, or if the queue is
         full.
         """
-        if (failed := self.refusal(waiter)) is not None:
+        if (failed := self.refusal(locks, waiter)) is not None:
             return failed
         if len(locks.waiters) >= HELD_CALLS_MAX:
             return failures.too_many_waiters(locks.slot.number, waiter.obstacle)
@@ -61,12 +62,13 @@ class Waiting:
         else:
             self._ctx.out.answers.append((call.ticket, failed))
 
-    def refusal(self, waiter: Waiter) -> Failed | None:
+    def refusal(self, locks: SlotLocks, waiter: Waiter) -> Failed | None:
         """Return an error if a lock wait has timed out or could deadlock, otherwise None."""
         holder = waiter.obstacle.holder
         now_ms = self._ctx.now_ms
         since_ms = waiter.since_ms if holder is None else min(waiter.since_ms, holder.since_ms)
-        is_overdue = now_ms - since_ms >= LOCK_WAIT_MS_MAX  # R23
+        late_ms = now_ms - since_ms - LOCK_WAIT_MS_MAX
+        is_overdue = late_ms >= 0 and late_ms >= self._allowance_ms(locks, waiter.obstacle)  # R23
         # R29: a coordination never waits for a pause, since the reader may wait for its locks
         meets_pause = holder is None and type(waiter.subject) is not Call
         if is_overdue or meets_pause:
@@ -74,6 +76,10 @@ class Waiting:
         if holder is not None and not deadlocks.may_wait(waiter.subject, holder):  # R24
             return failures.BUSY_WITH_LARGE if holder.is_large else failures.BUSY
         return None
+
+    def _allowance_ms(self, locks: SlotLocks, obstacle: Obstacle) -> int:
+        homes = [] if obstacle.holder is None else [obstacle.holder.intent.id.home]
+        return TRANSACTION_STEPS * self._host.commit_ms([locks.slot.number, *homes])
 
     def release(self, locks: SlotLocks) -> Iterator[tuple[Waiter, Failed | None]]:
         """Dequeue the requests whose lock wait has ended, and yield each as (request, error).
@@ -88,7 +94,7 @@ class Waiting:
             failed = None
             if (obstacle := locks.obstacle(waiter.subject, waiter.op)) is not None:
                 waiter.obstacle = obstacle
-                if (failed := self.refusal(waiter)) is None:
+                if (failed := self.refusal(locks, waiter)) is None:
                     continue
             locks.waiters.remove(waiter)
             yield waiter, failed

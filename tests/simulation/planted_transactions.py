@@ -458,10 +458,10 @@ def lock_waits_for_pause(patch):
     """R29: a coordination waits for a pause, while the reader may wait for its locks."""
 
     @wrap(patch, Waiting, "refusal")
-    def _(refusal, self, waiter):
+    def _(refusal, self, locks, waiter):
         as_call = copy(waiter)
         as_call.subject = Call(0, waiter.op, 0, 0, b"", retry=False, ticket=None)
-        return refusal(self, as_call)
+        return refusal(self, locks, as_call)
 
 
 @plant

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from tests.simulation import planted_elections
@@ -39,6 +41,19 @@ def test_the_others_take_the_slots_of_a_slow_disk_in_one_election(nodes, sync_s)
     (named,) = healthy[0].node.board.status().slow_nodes
     assert (named.name, named.cause) == (slow.host, "disk")
     assert slow.node.board.status().sync_ms >= 1_000 * min(sync_s, 15)
+
+
+def test_the_others_take_the_slots_of_a_node_behind_a_congested_link():
+    cluster = CalmCluster(SLOTS)
+    *healthy, slow = cluster.machines
+    slow.network.bytes_per_s[slow.host] = 100_000
+    values = dict.fromkeys(KEYS, Random(0).randbytes(20_000))
+    for _ in range(15):
+        cluster.caller.process.spawn(cluster.caller.client.put_many(values, timeout=300))
+        cluster.pass_time(1)
+    assert len(led_by(*healthy)) == SLOTS
+    assert not happens_within(cluster, 30, lambda: len(led_by(*healthy)) < SLOTS)
+    assert [node.cause for node in healthy[0].node.board.status().slow_nodes] == ["links"]
 
 
 def test_a_slow_disk_deposes_nobody_after_a_pause():

@@ -152,13 +152,16 @@ async def _exchange_addresses(
     """
     hello = links.hello("node")
     dialler = links.dialler
+    now = asyncio.get_running_loop().time
     try:
+        begun = now()
         welcome = await greet(address, hello, dialler)
+        greeting_s = now() - begun  # a distant node needs this long for the next handshake too
         if links.names().get(welcome.node) is False:
             log.info("found a node at a new address", peer=welcome.name, address=address)
             links.redirect(welcome.node, address)
         with suppress(TimeoutError):  # the change may need nodes that are still missing
-            await ask(address, hello, _readdress(me), dialler, HANDSHAKE_TIMEOUT_S)
+            await ask(address, hello, _readdress(me), dialler, greeting_s + HANDSHAKE_TIMEOUT_S)
         answer = await ask(address, hello, TopologyQuery(), dialler)
         document = answer.topology if isinstance(answer, TopologyDocument) else b""
         known = decode_topology(document)

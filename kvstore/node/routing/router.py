@@ -156,7 +156,7 @@ class Router:
         self._late_slices = 0
         """Number of slices that may still run before the next timer tick, if the loop lags."""
         self._parked = ParkedOperations()
-        self._turns = UpdateTurns(now_ms, slot_count)
+        self._turns = UpdateTurns(now_ms, slot_count, table.transactions.allowance_ms)
         self.outgoing: defaultdict[tuple[NodeId, bool, int], list[Ticket]] = defaultdict(list)
         """Operations that `end_tick` has to forward."""
         self._forwarded: dict[int, tuple[NodeId, list[Ticket]]] = {}

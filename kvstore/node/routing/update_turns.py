@@ -52,9 +52,16 @@ class UpdateTurns:
     Args:
         now_ms: Monotonic time in milliseconds.
         slot_count: The number of slots for user keys.
+        allowance_ms: Returns the time that slow disks add to a turn for these keys (rule 37).
     """
 
-    def __init__(self, now_ms: Callable[[], int], slot_count: int) -> None:
+    def __init__(
+        self,
+        now_ms: Callable[[], int],
+        slot_count: int,
+        allowance_ms: Callable[[list[bytes]], int] = lambda _: 0,
+    ) -> None:
+        self._allowance_ms = allowance_ms
         self._slot_count = slot_count
         self._now_ms = now_ms
         self.open: dict[bytes, _Turn] = {}
@@ -140,7 +147,7 @@ class UpdateTurns:
         return []
 
     def _turn_end_ms(self, read: Get) -> int:
-        return self._now_ms() + min(read.turn_ms, TURN_MS_MAX)
+        return self._now_ms() + min(read.turn_ms, TURN_MS_MAX) + self._allowance_ms([read.key])
 
 
 def _caller(ticket: Ticket) -> Caller:
