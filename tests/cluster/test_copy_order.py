@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.cluster.replication import copy_order
 from kvstore.cluster.replication.difference import stored_bytes
 from kvstore.cluster.replication.messages import Chunk, Establish
 from kvstore.storage.engine import Table
@@ -14,7 +15,7 @@ SLOTS = 12
 KEYS = 60
 
 
-def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None):
+def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None, sent_ratio_max=1.5):
     """Let node 3 replace all its slots, and return the number of round trips.
 
     Its disk has room for ``room_slots`` more slots, and frees deleted records with a delay.
@@ -48,7 +49,7 @@ def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None):
         c.sync(3)
         c.deliver(3, 1)
         c.pass_time(200)
-        assert sent <= 1.5 * SLOTS * KEYS, "wasted: sent too often"
+        assert sent <= sent_ratio_max * SLOTS * KEYS, "wasted: sent too often"
         assert not any(slot.is_emptied for slot in slots), "wasted: content was deleted"
     raise AssertionError("the node has not caught up")
 
@@ -66,6 +67,12 @@ def test_r11_a_copy_waits_until_the_engine_has_freed_the_replaced_content():
 @pytest.mark.long
 def test_r11_a_silent_copy_does_not_hold_up_the_younger_ones():
     catch_up(room_slots=4, silent_slot=0)
+
+
+@pytest.mark.long
+def test_r11_the_oldest_copy_drops_the_younger_ones_if_it_fits_only_alone(monkeypatch):
+    monkeypatch.setattr(copy_order, "FREEING_MS", 500)
+    catch_up(room_slots=1.2, sent_ratio_max=3)
 
 
 def test_r11_all_copies_run_at_once_on_a_large_disk():

@@ -246,6 +246,20 @@ def test_r14_a_learner_is_in_step_once_committed_operations_are_durable_on_it() 
     assert len(c.slot(1).config.sets) == 2
 
 
+@pytest.mark.parametrize(("owners", "is_promoted"), [((1, 2, 4), True), ((1, 4), False)])
+def test_r14_a_learner_that_keeps_pace_joins_unless_the_new_quorum_needs_it(
+    owners: tuple[int, ...], is_promoted: bool
+) -> None:
+    c = cluster_with_learners(*owners)
+    c.pass_time(1_000, nodes=(1,))
+    for number in range(5):  # each acknowledgement of the learner is one write behind
+        c.deliver(1, 4)
+        c.put(1, b"new", number)
+        c.settle()
+        c.deliver(4, 1)
+    assert (4 in c.slot(1).config.members) == is_promoted
+
+
 def test_r14_while_joint_both_sets_decide() -> None:
     c = cluster_with_joint_config(1, 4, 5)
     asked = c.put(1, b"new", 6)

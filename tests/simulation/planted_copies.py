@@ -1,6 +1,6 @@
 """Bugs to plant in full copies (rule 11). `tests.simulation.long_copies` finds `OF_COPIES`.
 
-The others only waste work. `test_slow_copies` and `tests.cluster.test_copy_order` find them.
+The others only cost time. `test_slow_copies` and `tests.cluster.test_copy_order` find them.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from kvstore.cluster.replication import (
     copy_order,
     copying,
     difference,
+    reconfigure,
     replica,
     transfer,
 )
@@ -105,6 +106,11 @@ def all_copies_continue(patch: pytest.MonkeyPatch) -> None:
 def engine_gets_no_time_to_free(patch: pytest.MonkeyPatch) -> None:
     """R11: a copy counts as too large while replaced content still takes space."""
     patch.setattr(copy_order, "FREEING_MS", 0)
+
+
+def slow_learner_is_never_ready(patch: pytest.MonkeyPatch) -> None:
+    """R14: a learner must be as fast as the quorum."""
+    patch.setattr(reconfigure, "_end_round", lambda *_: False)
 
 
 OF_COPIES: list[Plant] = [

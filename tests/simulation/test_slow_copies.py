@@ -76,6 +76,26 @@ def differences_wait_for_memory(patch):
     catch_up(slots=8, is_replaced=False, bytes_per_s=200_000)
 
 
+def a_slow_disk_joins_a_busy_slot(patch):
+    cluster = CalmCluster(1)
+    machine = cluster.machines[2]
+    machine.crash(silently=False)
+    cluster.call(cluster.caller.client.incr("counter"))
+    machine.new_disk()
+    machine.replaces = machine.host
+    machine.disk.lasting_sync_s = 0.3
+    machine.start()
+    deadline = cluster.universe.now + 15
+    while machine.id not in cluster.machines[0].node.table.members_of(0):
+        assert cluster.universe.now < deadline, "too slow"
+        cluster.call(cluster.caller.client.incr("counter"))
+        cluster.pass_time(0.1)
+
+
+def test_r14_a_learner_that_is_slower_than_the_quorum_becomes_a_member(monkeypatch):
+    a_slow_disk_joins_a_busy_slot(monkeypatch)
+
+
 @pytest.mark.parametrize(
     "case",
     [
@@ -98,6 +118,7 @@ def test_r11_the_data_is_sent_about_once(case, monkeypatch):
         (planted_copies.slow_page_counts_as_lost, requests_wait_for_the_disk),
         (planted_copies.silent_transfer_is_deleted, a_page_takes_over_ten_seconds),
         (planted_copies.difference_resumes_with_first_page, differences_wait_for_memory),
+        (planted_copies.slow_learner_is_never_ready, a_slow_disk_joins_a_busy_slot),
     ],
 )
 def test_a_planted_bug_is_found(plant, case, monkeypatch):
