@@ -8,9 +8,10 @@ to 25 synced batches, a flipped record type at the front lost a whole log, and s
 one of two logs left a gap.
 
 So the sizes that the logs had at the beginning of a sync are written into a small file beside them,
-fifty times a second while there are writes (`kvstore.storage.group_commit`). `store_check` compares
-the logs with them when the store is opened. The file itself is not synced. After a kill or a power
-cut it may have older sizes, which promise less, never more.
+fifty times a second while there are writes, or once a second with ``durability="os"``
+(`kvstore.storage.group_commit`). `store_check` compares the logs with them when the store is
+opened. The file itself is not synced. After a kill or a power cut it may have older sizes, which
+promise less, never more.
 
 The newest log that is gone stays listed. If RocksDB has deleted it, the MANIFEST says so. If not,
 somebody else has deleted it, or the MANIFEST has lost its end.
