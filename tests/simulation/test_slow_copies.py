@@ -62,6 +62,10 @@ def a_page_takes_over_ten_seconds(patch):
     catch_up(slots=1, is_replaced=False, bytes_per_s=120_000)
 
 
+def a_frame_takes_over_thirty_seconds(patch):
+    catch_up(slots=1, is_replaced=False, bytes_per_s=110_000)
+
+
 def the_queue_overflows(patch):
     patch.setattr(transfer, "PAGE_BYTES", 100_000)
     patch.setattr(peers, "PEER_UNSENT_BYTES_MAX", 250_000)
@@ -103,6 +107,7 @@ def test_r14_a_learner_that_is_slower_than_the_quorum_becomes_a_member(monkeypat
         requests_wait_for_the_disk,
         differences_wait_in_the_queue,
         a_page_takes_over_ten_seconds,
+        a_frame_takes_over_thirty_seconds,
         the_queue_overflows,
         differences_wait_for_memory,
     ],
