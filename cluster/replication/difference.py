@@ -39,10 +39,6 @@ DISK_FACTOR = 2
 """Disk space needed per byte of a batch, which is stored twice for a while: in the write-ahead log
 and in a table."""
 
-STARTED_MAX = 32
-"""A difference whose first page was refused for lack of memory starts again once it is among this
-many oldest ones. Their first pages fit into `DIFFERENCE_BYTES_MAX`."""
-
 SILENCE_MS = 10_000
 """An unfinished copy or difference gives way to others if its source is silent for this time."""
 
@@ -65,6 +61,7 @@ class Difference:
         "read_at",
         "received_ms",
         "records",
+        "refused_bytes",
         "source",
     )
 
@@ -78,6 +75,8 @@ class Difference:
         """The source's sequence when it read the newest page."""
         self.content_bytes = 0
         self.received_ms = 0
+        self.refused_bytes = 0
+        """The size of the first page, if it was refused for lack of memory."""
         self.heard_ms = now_ms
         """When the source last showed that it is still sending."""
 
@@ -156,6 +155,7 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
         known = Difference(sender, origin, ctx.now_ms)
         differences[slot.number] = known
         if not _has_memory(slot, ctx):  # it keeps its place in the order
+            known.refused_bytes = stored_bytes(page.changes, page.entries)
             return None
     known.heard_ms = ctx.now_ms
     if not known.entries and not (_has_memory(slot, ctx) or _is_next_to_start(slot, ctx)):
@@ -204,7 +204,9 @@ def resume(slot: Slot, ballot: Ballot, echo: int, ctx: Context) -> bool:
 
 
 def _is_next_to_start(slot: Slot, ctx: Context) -> bool:
-    return slot.number in islice(ctx.differences, STARTED_MAX)
+    """Return whether a refused first page fits, if each older difference gets a page as large."""
+    count = DIFFERENCE_BYTES_MAX // ctx.differences[slot.number].refused_bytes
+    return slot.number in islice(ctx.differences, max(count, 1))
 
 
 def _is_obsolete(slot: Slot, known: Difference) -> bool:

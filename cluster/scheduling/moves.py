@@ -331,9 +331,13 @@ class Moves:
         if not isinstance(primary, Primary) or primary.ballot != request.ballot:
             return False
         page = primary.transfers.get(peer)
-        if page is None or not page.answers(request, self._ctx.now_ms):
+        if page is None or primary.durable.get(peer, -1) >= page.read_at:
+            return False
+        if not page.answers(request, self._ctx.now_ms):
             return False
         if page.begin_probe(self._ctx.now_ms):
+            if peer in self._ctx.disks.full and not request.echo:  # it may never answer the probe
+                return False
             send_establish(slot, primary, peer, self._ctx)
         return True
 

@@ -76,7 +76,6 @@ def the_queue_overflows(patch):
 def differences_wait_for_memory(patch):
     patch.setattr(transfer, "PAGE_BYTES", 100_000)
     patch.setattr(difference, "DIFFERENCE_BYTES_MAX", 700_000)
-    patch.setattr(difference, "STARTED_MAX", 7)
     catch_up(slots=8, is_replaced=False, bytes_per_s=200_000)
 
 
