@@ -79,9 +79,10 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         assert re.search(r"(?s)points 1 to (\d+).*since point \1:", terminal.paste(listing))
         assert "intact" in terminal.paste(check)
 
-        counts, values, get = commands(PAGE, "Find the time")
+        counts, names, values, get = commands(PAGE, "Find the time")
         _, _, before, *deleted = terminal.paste(counts).splitlines()[-1].split()
         assert deleted[1:] == ["0", "0", "1", "0"]
+        assert terminal.paste(names).split()[-2:] == ["deleted", "user:1"]
         terminal.words["--at 5640"] = f"--at {before}"
         assert [line.split()[-1] for line in terminal.paste(values).splitlines()[1:]] == ["10", "0"]
         assert terminal.paste(get) == "Ada\n"
