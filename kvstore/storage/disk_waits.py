@@ -19,6 +19,10 @@ from typing import Final
 SAMPLE_S: Final = 0.000_5
 """The resolution of the clock. A sample takes two system calls."""
 
+WAIT_S_MAX: Final = 0.25
+"""A longer wait counts as this long. Background work pauses for a multiple of its waits, and must
+not stay away for hours after a disk has hung or the process was suspended."""
+
 if sys.platform == "linux":
     from resource import RUSAGE_THREAD, getrusage
 
@@ -52,7 +56,8 @@ class DiskWaits:
             off_cpu_s = now - thread_time()
             blocks = _blocks_read()
             if blocks != self._blocks:
-                self._total_us += max(round(1e6 * (off_cpu_s - self._off_cpu_s)), 0)
+                wait_s = min(max(off_cpu_s - self._off_cpu_s, 0), WAIT_S_MAX)
+                self._total_us += round(1e6 * wait_s)
             self._sampled_at = now
             self._off_cpu_s = off_cpu_s
             self._blocks = blocks

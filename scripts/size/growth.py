@@ -1,4 +1,4 @@
-"""Measure one store with a given number of keys, while its files are in the page cache."""
+"""Measure one store with a given number of keys."""
 
 from __future__ import annotations
 

@@ -24,6 +24,9 @@ def test_only_time_off_the_cpu_with_disk_reads_counts(monkeypatch):
     assert waits.waited_us() == 3_000
     thread.now += 1
     assert waits.waited_us() == 3_000
+    thread.now += 3_600
+    thread.blocks += 8
+    assert waits.waited_us() == 3_000 + 1e6 * disk_waits.WAIT_S_MAX
 
 
 def test_a_search_for_unused_prefixes_ends_early(tmp_path):
