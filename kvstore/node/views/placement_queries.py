@@ -34,6 +34,7 @@ from kvstore.node.views.placement_records import (
     TopologyStatus,
 )
 from kvstore.node.views.slot_size import mean_slot_bytes
+from kvstore.node.views.slow_nodes import slow_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -140,6 +141,7 @@ class PlacementQueries:
         sent_bytes_per_s, seconds_left = self._pace.estimate(
             self._progress(), bytes_left, core.pending
         )
+        slow = slow_nodes(self._table, self._neighbours, self._now_ms())
         return MovesStatus(
             node=self._neighbours.name_of(self._me),
             epoch=topology.epoch,
@@ -154,7 +156,7 @@ class PlacementQueries:
             placed=self._membership.is_surveyed(),
             sent_bytes_per_s=sent_bytes_per_s,
             seconds_left=None if core.paused else seconds_left,
-            slow_nodes=[node.name for node in self._neighbours.slow_nodes()],
+            slow_nodes=[node.name for node in slow],
         )
 
     def quorums(self) -> QuorumsStatus:

@@ -1,0 +1,20 @@
+"""Lists the nodes that lead last because they are or were slow (rule 38 of `protocol.md`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvstore.node.views.status_records import SlowNode
+
+if TYPE_CHECKING:
+    from kvstore.cluster.slot_table import SlotTable
+    from kvstore.node.neighbours import Neighbours
+
+
+def slow_nodes(table: SlotTable, neighbours: Neighbours, now_ms: int) -> list[SlowNode]:
+    """Return the running nodes that this node has demoted."""
+    return [
+        SlowNode(neighbours.name_of(node), demotion.cause, demotion.ends_ms - now_ms)
+        for node, demotion in table.slow_nodes.demotions(now_ms).items()
+        if not neighbours.is_down(node)
+    ]
