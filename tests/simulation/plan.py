@@ -337,8 +337,10 @@ def with_speeds(seed: int, plan: Plan) -> Plan:
         on_all=rng.random() < 0.5,
     )
     if speeds.sync_seconds:
-        # Each page of a copy waits for an fsync. Slow timers save CPU time in these long runs.
-        plan = replace(plan, knobs=plan.knobs._replace(chunk_rows=128, slow=4))
+        # Tiny limits would multiply the fsyncs of a job: a page for each row, an election after two
+        # retries, one transaction at a time. Slow timers save CPU time in these long runs.
+        knobs = plan.knobs._replace(chunk_rows=128, retried=1_024, limits=None, slow=4)
+        plan = replace(plan, knobs=knobs)
     return replace(plan, speeds=speeds, liveness=plan.liveness or _draw_liveness(rng))
 
 
