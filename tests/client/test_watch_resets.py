@@ -5,7 +5,8 @@ import pytest
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import Broken, Exchange, TimedOut
 from kvstore.client.watch.queue import WatchQueue
-from kvstore.client.watch.resets import FETCH_RETRY_S, SHRINK_FACTOR, Resets
+from kvstore.client.watch.resets import FETCH_RETRY_S, SHRINK_FACTOR, Fetched, Resets
+from kvstore.cluster.operations import Code, Failed
 from tests.support.fake_cluster import FakeCluster
 
 
@@ -29,3 +30,17 @@ def test_a_fetch_whose_answer_was_lost_is_followed_by_a_smaller_one(loss):
             flow.send([loss] * len(step.sends))
         resets.on_fetched(stop.value.value, queue)
     assert sizes[1] == sizes[0] // SHRINK_FACTOR
+
+
+def test_a_slot_without_a_quorum_does_not_hold_up_later_resets():
+    with FakeCluster() as cluster:
+        core = ClientCore(cluster.addresses, now=lambda: 0.0)
+        core.table.load(cluster.routes(), 0.0)
+    resets = Resets(core, b"")
+    queue = WatchQueue(first=0, slots=2)
+    resets.pending[0] = 1
+    resets.next_fetch(queue)
+    resets.on_fetched(Fetched({0: Failed(Code.UNAVAILABLE, "no quorum")}, has_broken=False), queue)
+    resets.pending[1] = 1
+    step = next(resets.next_fetch(queue).flow)
+    assert {scan.slot for send in step.sends for scan in send.frame.ops} == {0, 1}

@@ -85,12 +85,10 @@ class Resets:
 
     def next_fetch(self, queue: WatchQueue) -> AwaitFetch:
         """Return the step that waits for the next pages. Queue a `Reset` before a slot's first."""
-        if not self._window:
-            slots = list(self.pending)[:WINDOW_SLOTS]
-            self._window = dict.fromkeys(slots, b"")
-            self._sequences |= {slot: {} for slot in slots}
-            queue.put(Reset(frozenset(slots)))
         if self._started_at is None:
+            # Slots whose scans fail may have no quorum, and must not hold up the others.
+            if self._window.keys() <= self._failing_since.keys():
+                self._fill_window(queue)
             self._started_at = self._core.now()
         slots = list(self._window)[: WINDOW_SLOTS // self._divisor]
         shares = self._divisor * len(slots)
@@ -101,6 +99,14 @@ class Resets:
             for slot in slots
         ]
         return AwaitFetch(_fetch(self._core, scans, slots))
+
+    def _fill_window(self, queue: WatchQueue) -> None:
+        """Begin to fetch further pending slots, as far as the window has room."""
+        waiting = [slot for slot in self.pending if slot not in self._window]
+        if slots := waiting[: WINDOW_SLOTS - len(self._window)]:
+            self._window |= dict.fromkeys(slots, b"")
+            self._sequences |= {slot: {} for slot in slots}
+            queue.put(Reset(frozenset(slots)))
 
     def on_fetched(self, fetched: Fetched | None, queue: WatchQueue) -> dict[int, int]:
         """Queue the fetched keys. Return the completed slots, and the sequences to continue after.
