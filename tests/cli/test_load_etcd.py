@@ -51,23 +51,40 @@ def test_an_export_may_be_longer_than_any_other_object(layout):
     assert notes == ["the rows are in 'kvs'; the other fields are not stored"]
 
 
-def test_entries_are_passed_on_while_the_export_is_read():
+def test_entries_are_passed_on_in_small_batches():
     source = Source(io.BytesIO(long_export().encode()), "stdin")
     sizes = [len(rows) for rows in read_rows(source, Shape(), Options(), [].append)]
     assert sum(sizes) == len(VALUES)
     assert max(sizes) < len(VALUES) / 3
 
 
-@pytest.mark.parametrize(("end", "extra"), [(-1, ""), (-15, ""), (-3_000, ""), (None, "{}")])
-def test_a_damaged_file_is_refused_and_a_damaged_pipe_is_reported(end, extra, tmp_path):
-    text = long_export()[:end] + extra
+@pytest.mark.parametrize(
+    ("end", "extra"),
+    [(-1, b""), (-15, b""), (-3_000, b""), (None, b"{}"), (-3_000, b'\xff"}]}')],
+)
+def test_a_damaged_export_is_refused_before_its_first_row(end, extra, tmp_path):
+    content = long_export().encode()[:end] + extra
     path = tmp_path / "etcd.json"
-    path.write_text(text)
-    with open_source(str(path)) as source, pytest.raises(BadRequest, match="nothing was stored"):
-        read_rows(source, Shape(), Options(), [].append)
-    good, bad = read(text)
-    assert good.items() <= VALUES.items()
-    assert len(bad) == 1
+    path.write_bytes(content)
+    for source in (open_source(str(path)), Source(io.BytesIO(content), "stdin")):
+        with source, pytest.raises(BadRequest, match="nothing was stored"):
+            read_rows(source, Shape(), Options(encoding="utf-8"), [].append)
+
+
+def test_other_members_may_follow_the_entries():
+    assert read(long_export()[:-1] + ', "saved": {"on": "2026-01-01"}}') == (VALUES, {})
+
+
+def test_only_a_very_long_pipe_needs_a_temporary_file(monkeypatch, tmp_path):
+    directory = tmp_path / "missing"
+    monkeypatch.setattr("tempfile.tempdir", str(directory))
+    assert read(long_export()) == (VALUES, {})
+    monkeypatch.setattr("kvstore.cli.files.source._SPOOL_MEMORY_BYTES", 100_000)
+    with pytest.raises(BadRequest, match=r"nothing was stored.*TMPDIR"):
+        read(long_export())
+    directory.mkdir()
+    assert read(long_export()) == (VALUES, {})
+    assert list(directory.iterdir()) == []
 
 
 def test_another_long_object_is_refused_with_advice():

@@ -25,8 +25,6 @@ ETCD_OPENING: Final = re.compile(
     re.VERBOSE,
 )
 """Matches a dump of etcd up to its array of entries."""
-ETCD_CLOSING: Final = re.compile(r'(?:,\s*"\w+":\s*"?\w+"?\s*)*\}\s*')
-"""Matches what follows that array, such as ``,"count":3}``."""
 
 _OF_ETCD: Final = {"key", "create_revision", "mod_revision"}
 _OF_CONSUL: Final = {"key", "flags", "value"}

@@ -12,6 +12,7 @@ from __future__ import annotations
 import gzip
 import io
 import os
+import pickle
 import re
 import stat
 import sys
@@ -19,6 +20,7 @@ import zlib
 from contextlib import contextmanager
 from itertools import chain, islice
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
@@ -35,6 +37,11 @@ Line = tuple[int, str | None]
 """The number of a line and its text, which is None if the line is too long."""
 
 _BUFFER_BYTES: Final = 1 << 18
+_SPOOL_MEMORY_BYTES: Final = 200_000_000
+"""Size up to which `Source.spooled` needs no temporary directory, which a container may lack.
+
+It covers the longest JSON object that can be decoded at once (128 MiB), with pickle's overhead.
+"""
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 """Characters that stand for bytes which are not valid in the file's encoding."""
 
@@ -151,6 +158,31 @@ class Source(io.RawIOBase):
         """Open a regular file as text once more, to check it before anything is stored."""
         with self._reopen() as file, _as_text(file, encoding) as text:
             yield text
+
+    def spooled(self, values: Iterator[Any]) -> Iterator[Any]:
+        """Yield the values that are parsed from a pipe, but only after the last one was parsed.
+
+        `count_bytes` then starts again and advances in blocks, because rows are batched by it.
+
+        Raises:
+            BadRequest: The temporary file cannot be written.
+        """
+        outcome = "nothing was stored"
+        try:
+            with SpooledTemporaryFile(_SPOOL_MEMORY_BYTES) as spool:
+                for value in values:
+                    pickle.dump(value, spool)
+                end = spool.tell()
+                spool.seek(0)
+                outcome = "some rows may have been stored"
+                while (position := spool.tell()) < end:
+                    self.count_bytes = position - position % _BUFFER_BYTES
+                    yield pickle.load(spool)
+        except OSError as error:
+            raise BadRequest(
+                f"cannot buffer {self.name} in a temporary file ({error.strerror}); {outcome}. "
+                "Set TMPDIR to another directory, or load a file instead of a pipe"
+            ) from None
 
     def _find_encoding(self) -> str:
         """Return the text encoding of the input.
