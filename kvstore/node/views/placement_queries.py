@@ -11,6 +11,7 @@ from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.cluster.placement.plan import plan
 from kvstore.cluster.replication.losses import awaited_nodes
 from kvstore.cluster.replication.reconfigure import next_config
+from kvstore.cluster.replication.slow_nodes import Standing
 from kvstore.cluster.topology.changes import Join, apply_change
 from kvstore.cluster.topology.document import Node
 from kvstore.cluster.topology.machines import machine_named
@@ -286,6 +287,7 @@ class PlacementQueries:
         slot = table.slots[move.slot]
         assert slot is not None, "this node leads it"
         waits_for = awaited_nodes(slot.config, move.wanted, table.reachable, table.disks.full)
+        slow_learners = table.slow_nodes.having(Standing.SLOW).intersection(move.learners)
         return MoveStatus(
             slot=move.slot,
             stage=move.stage.name.lower(),
@@ -295,7 +297,7 @@ class PlacementQueries:
             urgent=move.urgent,
             copied_bytes=move.copied_bytes,
             copied_records=move.copied_records,
-            waits_for=self._names(sorted(waits_for)),
+            waits_for=self._names(sorted(slow_learners.union(waits_for))),
         )
 
     @staticmethod

@@ -79,7 +79,7 @@ class MoveStatus(msgspec.Struct, frozen=True):
 
     ``stage`` is "waiting", "copying" or "joint". In the joint stage, a commit needs a majority of
     both the old and the new replicas. ``waits_for`` names the nodes that block the move because
-    they are down or their disks are full.
+    they are down or slow, or their disks are full.
     """
 
     slot: int
