@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 SLOW_SYNC_S: Final = 0.6
-HUNG_SYNC_S: Final = 1_000.0
 
 _CALLS: Final = "fsync,fdatasync"
 

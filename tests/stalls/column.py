@@ -22,7 +22,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.stalls import cells, faults
+from tests.stalls import cells, disk, faults
 from tests.stalls.cells import IDLE_S, QUIET_S, Cell, Observer, in_threads, seconds_since_fault
 from tests.stalls.network import Machine, private_network
 from tests.stalls.planted import PLANTS
@@ -150,6 +150,7 @@ def main(fault, rows, plant, logs, folder):
         importlib.import_module(name)
     # Python prints warnings by default, but without the level, which `Observer` looks for.
     logging.lastResort.setFormatter(logging.Formatter("%(levelname)s: %(message)s"))
+    disk.install(pytest.MonkeyPatch())
     if plant:
         PLANTS[plant].apply(pytest.MonkeyPatch())
     gc.freeze()  # collections in the forks would copy every page

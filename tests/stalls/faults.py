@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
+from math import inf
 from typing import NamedTuple
 
-from scripts.faults.slow_disk import HUNG_SYNC_S, SLOW_SYNC_S, slow_disk
+from tests.stalls import disk
 from tests.stalls.network import Machine, Mark
-from tests.stalls.processes import BREAK_TASKS, processes_of, send_signal, start
+from tests.stalls.processes import BREAK_TASKS, send_signal, start
 from tests.stalls.site import BULK, SAMPLE, Site
 from tests.stalls.verdicts import PAUSE_S_MAX
 
@@ -57,9 +58,8 @@ def slow_user(site):
 def disk_fault(sync_s):
     """Return the fault in which each fsync on n3's machine takes this long."""
 
-    def cause(site):
-        pids = [process.pid for process in processes_of(Machine.N3)]
-        site.repairs.enter_context(slow_disk(pids, sync_s))
+    def cause(_):
+        disk.sync_s.value = sync_s
 
     return Fault(cause, must_be_hidden=True, durability="disk")
 
@@ -70,7 +70,7 @@ def break_tasks(_):
 
 
 def repair(site):
-    site.repairs.close()
+    disk.sync_s.value = 0
     site.network.repair()
     send_signal(Machine.N3, signal.SIGCONT)
 
@@ -81,8 +81,8 @@ FAULTS = {
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
     "NAT forgets": Fault(lambda site: site.network.forget_connections(), must_be_hidden=True),
     "handover": Fault(hand_over, must_be_hidden=True),
-    "slow disk": disk_fault(SLOW_SYNC_S),
-    "hung disk": disk_fault(HUNG_SYNC_S),
+    "slow disk": disk_fault(0.6),
+    "hung disk": disk_fault(inf),
     "slow node": Fault(
         slow_node, must_be_hidden=False, transfer_pause_s_max=SLOW_TRANSFER_PAUSE_S_MAX
     ),

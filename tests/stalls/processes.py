@@ -61,18 +61,12 @@ def start_service(machine, log, words):
     return start(machine, log, supervise)
 
 
-def processes_of(machine):
-    """Yield those descendants of this process that belong to a machine."""
+def send_signal(machine, number):
+    """Send a signal to those descendants of this process that belong to a machine."""
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.NoSuchProcess):
             if process.gids().real == machine.group:
-                yield process
-
-
-def send_signal(machine, number):
-    for process in processes_of(machine):
-        with suppress(psutil.NoSuchProcess):
-            process.send_signal(number)
+                process.send_signal(number)
 
 
 def _run_command(words):

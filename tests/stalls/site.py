@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import NamedTuple
 
 import pytest
@@ -63,7 +63,6 @@ class Site:
         folder: For data, which is removed afterwards.
         logs: For the output of all processes, which is kept.
         exits: Has what must be done at the end of the column.
-        repairs: Has what must be done at the end of the fault.
     """
 
     def __init__(self, network, folder, logs, exits, durability):
@@ -71,7 +70,6 @@ class Site:
         self.folder = folder
         self.logs = logs
         self.exits = exits
-        self.repairs = exits.enter_context(ExitStack())
         self.durability = durability
         self.clusters = set()
         self.certs = folder / "certs"

@@ -15,7 +15,6 @@ import time
 import click
 
 from scripts.common.page import page_option, table, write_markdown
-from scripts.faults import slow_disk
 from tests.stalls import network
 from tests.stalls.column import run_column
 from tests.stalls.faults import FAULTS
@@ -91,8 +90,8 @@ def check_plants():
 @page_option
 def main(rows, columns, plants, page):
     """Run long-lived work against faults that stay, and print the longest pauses."""
-    if not (network.available() and slow_disk.is_available()):
-        raise click.ClickException("this needs Linux, root, iproute2, nftables and strace")
+    if not network.available():
+        raise click.ClickException("this needs Linux, root, iproute2 and nftables")
     failures = check_plants() if plants else check_table(rows, columns, page)
     click.echo(f"FAILED: {'; '.join(failures)}" if failures else "passed")
     sys.exit(bool(failures))
