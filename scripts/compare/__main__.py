@@ -75,7 +75,7 @@ LARGE_MIB: Final = 1_024
     help="Run only this part; repeatable. main: 100-byte values; ycsb: YCSB A to F; "
     "sizes: other sizes, and keys of different popularity; bulk: very many keys; "
     "large: a value of 1 GiB; "
-    "faults: a server that dies or freezes.",
+    "faults: a server that dies, freezes or has a slow disk.",
 )
 @click.option(
     "--case",

@@ -160,10 +160,10 @@ class Etcd:
         async with grpc.aio.insecure_channel(address, CHANNEL_OPTIONS) as channel:
             yield rpc.KVStub(channel)
 
-    def caller(self) -> EtcdCaller:
+    def caller(self, attempt_s: float = CALL_TIMEOUT_S) -> EtcdCaller:
         """Make a caller that asks the leader first."""
         others = [port for port in self._ports if port != self._leader_port]
-        return EtcdCaller([self._leader_port, *others])
+        return EtcdCaller([self._leader_port, *others], attempt_s)
 
     def leader_pid(self) -> int:
         """The process id of the leader."""
@@ -299,8 +299,9 @@ class Etcd:
 class EtcdCaller:
     """A client that tries the next member after an error, like etcd's own clients."""
 
-    def __init__(self, ports: list[int]) -> None:
+    def __init__(self, ports: list[int], attempt_s: float) -> None:
         self._ports = ports
+        self._attempt_s = attempt_s
         self._connect()
 
     def _connect(self) -> None:
@@ -322,7 +323,7 @@ class EtcdCaller:
 
     def _call(self, method: Any, request: Any) -> Any:
         try:
-            return method(request, timeout=CALL_TIMEOUT_S)
+            return method(request, timeout=self._attempt_s)
         except grpc.RpcError:
             self.close()
             self._ports = [*self._ports[1:], self._ports[0]]

@@ -1,4 +1,4 @@
-"""Compare what callers notice when a server dies or freezes: `make bench NAME=faults`.
+"""Compare what callers notice when a server dies, freezes or is slow: `make bench NAME=faults`.
 
 Some callers write one new key after the other. They repeat each write until it is acknowledged,
 like a program that cannot continue without it. So the longest wait is the outage that a user would
@@ -12,9 +12,10 @@ import os
 import signal
 import threading
 import time
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from scripts.common.loops import PhaseFailed
 from scripts.common.page import table
@@ -24,10 +25,11 @@ from scripts.compare.ratios import OURS_ONE_SLOT, spread
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.ringkv import RingKV
 from scripts.compare.store import Missing
+from scripts.faults import slow_disk
 from scripts.faults.pauses import Call, observe
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
     from scripts.common.machine import Machine
@@ -40,7 +42,6 @@ STORES: Final[dict[str, Callable[[Path], FaultStore]]] = {
     "redis": RedisCluster,
     "redis, node timeout 1 s": partial(RedisCluster, node_timeout_ms=1_000),
 }
-FAULTS: Final = {"kill -9": signal.SIGKILL, "freeze": signal.SIGSTOP}
 CALLERS: Final = 8
 PACE_S: Final = 0.01
 """Pause between two writes of a caller. The load is small, so that only the fault is measured."""
@@ -51,6 +52,10 @@ CALM_S: Final = 3.0
 """The fault is over when no caller has waited longer than `LATE_S` for this time."""
 LATE_S: Final = 0.2
 LIMIT_S: Final = 90.0
+SLOW_S: Final = 20.0
+"""Duration of a fault with slow disks."""
+SLOW_ATTEMPT_S: Final = 5.0
+"""Limit of one attempt of etcd's client with slow disks, where a second would be too short."""
 
 INTRODUCTION: Final = f"""\
 # A failed server, compared with Redis Cluster and etcd
@@ -62,14 +67,63 @@ INTRODUCTION: Final = f"""\
 they need is killed, or frozen with `SIGSTOP`. *Longest wait* is the slowest write, including its
 retries. *Errors* are exceptions that the program had to catch, and *lost* counts acknowledged
 writes that were missing at the end.
+
+With *slow disk*, each fsync of that server takes {slow_disk.SLOW_SYNC_S} s for {SLOW_S:g} s. With
+*kill -9, slow disks*, it is killed, and the other servers are that slow. Redis is left out of
+these two, because it does not wait for a quorum of disks.
 """
 LEGEND: Final = """\
 Runs of each fault: {runs}.
 Figures are medians, but *written* and *lost* are sums. All stores use their default timeouts,
 which is 15 s for a Redis node. With 1 s, Redis fails over sooner, but may mistake a busy master
 for a dead one. The clients of Redis and etcd would wait forever for a frozen server, so each of
-their attempts is limited to one second.
+their attempts is limited to one second, or to five with slow disks.
 """
+
+
+class Fault(NamedTuple):
+    """What happens to the server that callers need."""
+
+    stop_signal: signal.Signals | None = None
+    slows_disks: bool = False
+    """Whether fsyncs become slow: those of the other servers if this one stops, or else its own."""
+
+    def applies_to(self, store: FaultStore) -> bool:
+        """Return whether this fault is measured for a store on this machine."""
+        is_comparable = slow_disk.is_available() and not isinstance(store, RedisCluster)
+        return is_comparable or not self.slows_disks
+
+    def caller(self, store: FaultStore) -> Caller:
+        """Make a caller whose attempts can succeed during this fault."""
+        if self.slows_disks and isinstance(store, Etcd):
+            return store.caller(SLOW_ATTEMPT_S)
+        return store.caller()
+
+    @contextmanager
+    def caused_in(self, store: FaultStore) -> Iterator[None]:
+        """Cause the fault. A frozen server resumes after the block, and slow disks before it."""
+        victim = store.leader_pid()
+        with ExitStack() as slowness:
+            if self.slows_disks:
+                pids = {*store.pids} - {victim} if self.stop_signal else {victim}
+                slowness.enter_context(slow_disk.slow_disk(pids, slow_disk.SLOW_SYNC_S))
+            if self.stop_signal:
+                os.kill(victim, self.stop_signal)
+            if self.slows_disks:
+                time.sleep(SLOW_S)
+        try:
+            yield
+        finally:
+            if self.stop_signal == signal.SIGSTOP:
+                os.kill(victim, signal.SIGCONT)
+
+
+FAULTS: Final = {
+    "kill -9": Fault(signal.SIGKILL),
+    "freeze": Fault(signal.SIGSTOP),
+    "slow disk": Fault(slows_disks=True),
+    "kill -9, slow disks": Fault(signal.SIGKILL, slows_disks=True),
+}
 
 
 @dataclass(frozen=True)
@@ -153,9 +207,13 @@ def run_faults(
     for run in range(runs):
         for name, store in stores.items():
             for fault in FAULTS:
+                if not FAULTS[fault].applies_to(store):
+                    continue
                 say(f"run {run + 1} of {runs}: {name}, {fault}")
                 rows.setdefault((fault, name), []).append(run_fault(name, store, fault))
-    return [summary(rows[fault, name]) for fault in FAULTS for name in stores]
+    return [
+        summary(rows[fault, name]) for fault in FAULTS for name in stores if (fault, name) in rows
+    ]
 
 
 def summary(rows: list[FaultRow]) -> FaultRow:
@@ -175,18 +233,16 @@ def run_fault(name: str, store: FaultStore, fault: str) -> FaultRow:
     stop = threading.Event()
     with stopping(store):
         store.start()
-        writers = [Writer(number, store.caller(), stop) for number in range(CALLERS)]
+        writers = [Writer(number, FAULTS[fault].caller(store), stop) for number in range(CALLERS)]
         for writer in writers:
             writer.start()
         time.sleep(BEFORE_S)
-        victim, begun = store.leader_pid(), time.monotonic()
-        os.kill(victim, FAULTS[fault])
-        try:
-            wait_until_calm(name, writers)
-        finally:
-            stop.set()
-            if FAULTS[fault] == signal.SIGSTOP:
-                os.kill(victim, signal.SIGCONT)
+        begun = time.monotonic()
+        with FAULTS[fault].caused_in(store):
+            try:
+                wait_until_calm(name, writers)
+            finally:
+                stop.set()
         for writer in writers:
             writer.join()
         ended = time.monotonic()
@@ -236,9 +292,11 @@ def page(
 
 
 def measure_faults(directory: Path, machine: Machine, runs: int, say: Callable[[str], None]) -> str:
-    """Kill and freeze a server of each store that is installed, and return the page."""
+    """Cause each fault in each store that is installed, and return the page."""
     stores: dict[str, FaultStore] = {}
-    notes: list[str] = []
+    notes = (
+        [] if slow_disk.is_available() else ["Slow disks: not compared, without root and strace."]
+    )
     for place, (name, make) in enumerate(STORES.items()):
         folder = directory / f"faults-{place}"
         folder.mkdir()
