@@ -44,7 +44,7 @@ _BALANCED: Final = rf"(?:[^()]|\({_CALL}\))*"
 """Matches arguments with calls in calls."""
 
 _OF_ALL: Final = (
-    (rf"\bawait uncancelled\(({_BALANCED})\)", r"\1"),
+    (rf"\bawait uncancelled\(({_BALANCED}?)(?:, limit_s=\w+\s*)?\)", r"\1"),
     (r"\bAwaitable\[((?:[^][]|\[[^][]*\])*)\]", r"\1"),
     (r"\basyncio\.to_thread\(([\w.]+)(, )?", r"\1("),
     (r"\bawait a(?=next\()", ""),

@@ -1,7 +1,7 @@
 """The states of a job that a worker has taken, and what each call does in each state.
 
 A state says what this worker has done with the job, and not whether it still holds it. The hold can
-expire at any moment, so each action is a conditional write that is safe for a late worker too.
+expire at any moment, so the conditions of an action's write decide what a late worker changes.
 
 `TRANSITIONS` has all changes that a call makes. They precede the call's action, so a `fail` that
 raises has still ended the attempt. Three more changes follow from results:

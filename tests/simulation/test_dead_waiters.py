@@ -192,3 +192,25 @@ def test_due_jobs_start_soon_beside_many_delayed_ones(cluster, monkeypatch, inte
         return await mail.longest_delay_s(8)
 
     assert cluster.call(scenario(cluster.caller.client)) < 2
+
+
+def test_a_frozen_cluster_delays_the_cancellation_of_a_new_waiter_only_briefly(
+    cluster, monkeypatch
+):
+    db = cluster.caller.client
+    put = db.put
+
+    async def freeze_at_the_place(key, *arguments, **options):
+        if "place:" in key:
+            for machine in cluster.machines:
+                machine.process.pause()
+        return await put(key, *arguments, **options)
+
+    async def seconds_to_cancel():
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.5) as timeout:
+                await recipes.queue(db, "mail").take()
+        return now() - timeout.when()
+
+    monkeypatch.setattr(db, "put", freeze_at_the_place)
+    assert 0.5 < cluster.call(seconds_to_cancel()) < 2.5

@@ -63,7 +63,7 @@ PLANTS = {
     ),
     "a cancelled waiter leaves before its place is written": (
         LockMachine,
-        (AsyncLine, "_enter", "uncancelled(self._client", "(self._client"),
+        (AsyncLine, "_enter", "limit_s=LEAVE_TIMEOUT_S", "limit_s=0"),
         "a place was left",
     ),
 }
