@@ -307,6 +307,9 @@ class Auditor:
                 if count:
                     yield f"{machine.host} still has {count} {what}"
             for where, count in holdings(node):
+                # Slow seeds have many retries. `_lead` checks the limit on their ids (R5).
+                if self._world.plan.speeds and where.endswith(".retried_ids"):
+                    continue
                 if count > REST_ENTRIES_MAX:
                     yield f"{machine.host} still has {count} entries in {where}"
 
