@@ -73,6 +73,11 @@ def test_seeds_that_once_found_a_bug_pass(seed: int) -> None:
 
 
 @pytest.mark.long
+def test_a_node_leaves_while_requests_wait_for_a_primary() -> None:
+    assert run_seed(800_151).fault == ""
+
+
+@pytest.mark.long
 def test_a_seed_is_one_run_in_any_process() -> None:
     """Another process iterates over sets in another order, if a run depends on that.
 
