@@ -338,9 +338,10 @@ def with_speeds(seed: int, plan: Plan) -> Plan:
     )
     if speeds.sync_seconds:
         # Tiny limits would multiply the fsyncs of a job: a page for each row, an election after two
-        # retries, one transaction at a time. Slow timers save CPU time in these long runs.
+        # retries, one transaction at a time, a retry that outlives the key log. Slow timers save
+        # CPU time in these long runs.
         knobs = plan.knobs._replace(chunk_rows=128, retried=1_024, limits=None, slow=4)
-        plan = replace(plan, knobs=knobs)
+        plan = replace(plan, knobs=knobs._replace(log_entries=256, log_step=64))
     return replace(plan, speeds=speeds, liveness=plan.liveness or _draw_liveness(rng))
 
 
