@@ -13,14 +13,20 @@ import aiohttp
 import msgspec
 import pytest
 
+from kvstore.client.exchange import Listen
+from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.client.watch.session import WatchSession
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.operations import Delete, Put
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.http import shared_watch, watching
 from kvstore.http.app import App
+from kvstore.http.cluster_client import _NodeTransport
 from kvstore.http.settings import HttpSettings
 from kvstore.http.shared_watch import Reader
+from kvstore.system.clock import monotonic
+from kvstore.wire.protocol import RouteQuery, Routes
+from tests.support.cluster_harness import running_cluster
 from tests.support.fake_node import FakeNode, FakeWatching
 from tests.support.http_harness import serving
 from tests.support.narrow_link import narrow_link
@@ -438,3 +444,12 @@ async def test_a_failed_shared_watch_ends_its_streams_which_can_resume() -> None
             assert (await events.message()).event == "started"
             (change,), _ = await events.changes(1)
             assert change["key"] == "a"
+
+
+async def test_a_watch_that_falls_back_to_its_seed_reaches_its_own_node(tmp_path) -> None:
+    async with running_cluster(tmp_path, "") as cluster:
+        links = _NodeTransport(cluster.sites[0].node).links()
+        query = (IN_PROCESS, RouteQuery(1))
+        ((_, answer),) = await links.listen(Listen([], [query], monotonic() + WAIT_S))
+        links.close()
+    assert isinstance(answer, Routes)
