@@ -91,7 +91,7 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
 
     The column KEYS is the number of keys that a node stores. A key with three copies is counted on
     three nodes. The number is an estimate until the node has finished counting in the background.
-    FSYNC is the mean time that the node's disk needs to make a write durable.
+    FSYNC is the time of the node's last or running fsync, which makes writes durable.
     """
 
     def show() -> None:
