@@ -99,6 +99,12 @@ class SlowNodes:
         """Return the nodes in a state other than `Standing.HEALTHY`."""
         return {node for node, found in self.standings.items() if found is standing}
 
+    def may_replace(self, node: NodeId, primary: NodeId) -> bool:
+        """Return whether ``node`` is fast enough to take slots from a slow ``primary``."""
+        # Congestion can come from the slots' own traffic, and then follows them to each member.
+        is_congested = self._demotions[primary].cause == "links"
+        return self.standing(node) <= (Standing.HEALTHY if is_congested else Standing.RECOVERING)
+
     def demotions(self, now_ms: int) -> dict[NodeId, Demotion]:
         """Return the demotions that have not ended."""
         return {node: each for node, each in self._demotions.items() if now_ms < each.ends_ms}

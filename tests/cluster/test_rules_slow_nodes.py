@@ -94,3 +94,15 @@ def test_r37_failed_elections_get_more_time_until_a_connection_opens(is_planted,
     assert [seconds_of_an_election() for _ in range(3)] == [1, 4, 16]
     table.peer_up(2)
     assert seconds_of_an_election() == (64 if is_planted else 1)
+
+
+def test_r38_a_node_that_was_congested_replaces_a_slow_disk_but_no_congested_primary():
+    nodes = SlowNodes()
+    for now_ms in (0, SUSPECT_MS):
+        nodes.update(links((2, 3), (), ()), now_ms)
+    for now_ms in (10_000, 10_000 + SUSPECT_MS):
+        nodes.update(links((), (1, 3), ()), now_ms)
+    assert not nodes.may_replace(1, primary=2)
+    assert nodes.may_replace(3, primary=2)
+    nodes.update(disks(1, 9_000, 1), 20_000)
+    assert nodes.may_replace(1, primary=2)

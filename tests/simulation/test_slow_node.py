@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from kvstore.cluster.placement.slots import slot_of
 from tests.simulation import planted_elections
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.test_slow_disks import KEYS, SLOTS, happens_within, led_by, set_sync_time
@@ -54,6 +55,26 @@ def test_the_others_take_the_slots_of_a_node_behind_a_congested_link():
     assert len(led_by(*healthy)) == SLOTS
     assert not happens_within(cluster, 30, lambda: len(led_by(*healthy)) < SLOTS)
     assert [node.cause for node in healthy[0].node.board.status().slow_nodes] == ["links"]
+
+
+def test_a_slot_that_congests_each_of_its_primaries_does_not_keep_moving():
+    cluster = CalmCluster(SLOTS)
+    network = cluster.machines[0].network
+    network.bytes_per_s.update({machine.host: 200_000 for machine in cluster.machines})
+    occupy = network.occupy
+    network.occupy = lambda here, _, size: occupy(here, "", size)  # limit only outgoing traffic
+    value = Random(0).randbytes(50_000)
+
+    async def keep_writing(key):
+        while True:
+            await cluster.caller.client.put(key, value, timeout=60)
+
+    busy = slot_of(b"{t}", SLOTS)
+    before = rounds(cluster)[busy]
+    for number in range(16):
+        cluster.caller.process.spawn(keep_writing(f"{{t}}{number}"))
+    cluster.pass_time(60)
+    assert 0 < rounds(cluster)[busy] - before < len(cluster.machines)
 
 
 def test_a_slow_disk_deposes_nobody_after_a_pause():
