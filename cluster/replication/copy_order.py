@@ -63,6 +63,8 @@ class CopyOrder:
         """Return whether a copy must not fetch its next page; ``older`` is its `count_older`."""
         if not self._may_pause(slot) or copy.counted_to is not None:
             return False
+        if older > 0 and next(iter(self.slots.values())).is_emptied:
+            return True  # the oldest needs the space that it has freed
         if copy.required_bytes and not self._disks.has_room(copy.required_bytes):
             return older > 0 or now_ms < self._freeing_until_ms
         size = max(copy.stored_bytes, copy.required_bytes)

@@ -15,24 +15,30 @@ SLOTS = 12
 KEYS = 60
 
 
+def cluster_with_outdated_member(slots, keys):
+    """Return a cluster in which node 3 is isolated, and needs a full copy of each slot."""
+    c = Cluster(owners=[MEMBERS] * slots)
+    for slot in range(slots):
+        write(c, keys, slot=slot, keys=keys)
+    c.isolate(3)
+    for slot in range(slots):
+        write(c, 10, slot=slot)
+    c.drop(1, 3)
+    return c
+
+
+def used_bytes(node):
+    return stored_bytes(node.engine.scan(Table.RECORDS, b"", b"\xff", limit=10_000), [])
+
+
 def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None, sent_ratio_max=1.5):
     """Let node 3 replace all its slots, and return the number of round trips.
 
     Its disk has room for ``room_slots`` more slots, and frees deleted records with a delay.
     """
-    c = Cluster(owners=[MEMBERS] * SLOTS)
-    for slot in range(SLOTS):
-        write(c, KEYS, slot=slot, keys=KEYS)
-    c.isolate(3)
-    for slot in range(SLOTS):
-        write(c, 10, slot=slot)
-    c.drop(1, 3)
+    c = cluster_with_outdated_member(SLOTS, KEYS)
     node = c.nodes[3]
-
-    def used_bytes():
-        return stored_bytes(node.engine.scan(Table.RECORDS, b"", b"\xff", limit=10_000), [])
-
-    size_bytes = used_bytes() * (SLOTS + room_slots) // SLOTS
+    size_bytes = used_bytes(node) * (SLOTS + room_slots) // SLOTS
     slots = [slot for slot in node.table.slots if slot.number != silent_slot]
     finished, sent = [0] * freeing_rounds, 0
     c.reconnect(3)
@@ -41,7 +47,7 @@ def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None, sent_ratio_max=1
         if finished[-1] == len(slots):
             return rounds
         waste_bytes = (finished[-1] - finished[-freeing_rounds]) * size_bytes / (SLOTS + room_slots)
-        node.table.set_full(full=False, spare_bytes=size_bytes - used_bytes() - waste_bytes)
+        node.table.set_full(full=False, spare_bytes=size_bytes - used_bytes(node) - waste_bytes)
         for message in c.drop(1, 3, Chunk, Establish):
             if message.slot != silent_slot or rounds < 2:
                 sent += len(message.changes) if isinstance(message, Chunk) else 0
@@ -73,6 +79,43 @@ def test_r11_a_silent_copy_does_not_hold_up_the_younger_ones():
 def test_r11_the_oldest_copy_drops_the_younger_ones_if_it_fits_only_alone(monkeypatch):
     monkeypatch.setattr(copy_order, "FREEING_MS", 500)
     catch_up(room_slots=1.2, sent_ratio_max=3)
+
+
+def replace_two_large_slots(*, room_slots, disk_shrinks):
+    """Yield two slots of node 3 in each round, until the first is emptied and replaced.
+
+    If the disk shrinks, the first emptied slot fits only without the pages of the other copy.
+    """
+    c = cluster_with_outdated_member(slots=2, keys=200)
+    node = c.nodes[3]
+    first, second = node.table.slots
+    content_bytes = used_bytes(node)
+    size_bytes = content_bytes * (2 + room_slots) // 2
+    c.reconnect(3)
+    for _ in range(600):
+        if disk_shrinks and first.is_emptied:
+            size_bytes = content_bytes + 100
+        node.table.set_full(full=False, spare_bytes=size_bytes - used_bytes(node))
+        c.deliver(1, 3)
+        c.sync(3)
+        c.deliver(3, 1)
+        c.pass_time(500)
+        if first.generation:
+            return
+        yield first, second
+    raise AssertionError("the copies wait for each other")
+
+
+@pytest.mark.long
+def test_r11_younger_copies_leave_the_space_that_an_emptied_member_has_freed():
+    rounds = replace_two_large_slots(room_slots=0.1, disk_shrinks=False)
+    assert len({second.copy.stored_bytes for first, second in rounds if first.is_emptied}) == 1
+
+
+@pytest.mark.long
+def test_r11_an_emptied_member_drops_the_paused_copies_whose_space_it_needs():
+    rounds = replace_two_large_slots(room_slots=0.8, disk_shrinks=True)
+    assert [first for first, second in rounds if first.is_emptied and second.copy is None]
 
 
 def test_r11_all_copies_run_at_once_on_a_large_disk():
