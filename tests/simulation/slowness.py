@@ -73,6 +73,7 @@ class Slowness:
             machine.disk.lasting_sync_s = speeds.sync_seconds
             world.network.bytes_per_s[machine.host] = speeds.bytes_per_s
         yield
+        world.allowance_s = 0.0
         world.network.bytes_per_s.clear()
         for machine in machines:
             machine.disk.lasting_sync_s = 0.0
