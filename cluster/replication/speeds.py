@@ -29,6 +29,10 @@ SYNC_MS_MAX = 8_192
 STEP_SYNCS = 2
 """A durable step may wait for the running fsync, and then for its own."""
 
+TRANSACTION_STEPS = 3
+"""Durable steps of a transaction: intent, decision and `Finish`. On slow disks, their time is added
+to each timer that waits for a transaction."""
+
 
 class SpeedReport(msgspec.Struct, frozen=True, array_like=True):
     """A node's own measurements.

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.limits import PAUSE_MS_MAX, TRANSACTION_STEPS
+from kvstore.cluster.limits import PAUSE_MS_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.locks import PausedKeys
+from kvstore.cluster.replication.speeds import TRANSACTION_STEPS
 from kvstore.cluster.replication.steps import Pause, Resume
 
 if TYPE_CHECKING:

@@ -14,9 +14,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.limits import LOCK_WAIT_MS_MAX, TRANSACTION_STEPS
+from kvstore.cluster.limits import LOCK_WAIT_MS_MAX
 from kvstore.cluster.replication.locks import Waiter
 from kvstore.cluster.replication.slot import HELD_CALLS_MAX, Call
+from kvstore.cluster.replication.speeds import TRANSACTION_STEPS
 from kvstore.cluster.transactions import deadlocks, failures
 
 if TYPE_CHECKING:

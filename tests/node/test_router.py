@@ -76,6 +76,9 @@ class Table:
     def work_bytes(self) -> int:
         return self.result_bytes + self.scan_bytes * len(self.calls)
 
+    def allowance_ms(self, keys):
+        return 0
+
     def why_waiting(self, slot, ticket):
         return self.cause
 
