@@ -88,6 +88,9 @@ class Table:
     def vote(self, primary: int, numbers: list[int]) -> bytes:
         return bytes(4 * len(numbers))
 
+    def leader_of(self, number: int) -> int | None:
+        return self.leader
+
     def leaders_of(self, numbers: list[int]) -> list[int | None]:
         return [self.leader] * len(numbers)
 
@@ -619,6 +622,18 @@ def test_the_caller_learns_that_nodes_are_down(
     assert isinstance(result, Failed)
     assert result.code is Code.UNAVAILABLE
     assert result.detail.endswith(why)
+
+
+@pytest.mark.parametrize("leader", [ME, OTHER])
+def test_slow_reads_do_not_blame_a_missing_primary(site: Site, leader: int) -> None:
+    """When the time runs out, some gets have begun and the others are still queued."""
+    site.table.leader = leader
+    caller = site.ask(*[Get(b"k")] * (3 * SLICE_OPERATIONS))
+    site.pass_time(1_000)
+    (result,) = set(caller.results)
+    assert isinstance(result, Failed)
+    assert result.code is Code.UNAVAILABLE
+    assert result.detail.endswith("its primary may be busy or have a slow disk")
 
 
 LOCKED_KEY = Failed(Code.UNAVAILABLE, "key 'a' is locked", 100, "locked")

@@ -812,15 +812,18 @@ class Router:
             why = cause.detail.removesuffix(_NOT_WRITTEN) + ("" if is_read else _NOT_WRITTEN)
             return Failed(Code.UNAVAILABLE, why, cause.retry_after_ms, cause.reason)
         missing, members = self._table.missing_members(number)
-        why = f"slot {number} has no reachable primary with a quorum"
         if 2 * missing >= members > 0:
             why = (
                 f"{missing} of the {members} nodes that hold this key are down or cannot be reached"
             )
             if members == 1:
                 why = "the only node that holds this key is down or cannot be reached"
-        elif type(op) is Get and op.turn_ms and self._table.leader_of(number) is not None:
+        elif self._table.leader_of(number) is None:
+            why = f"slot {number} has no reachable primary with a quorum"
+        elif type(op) is Get and op.turn_ms:
             why = "the time ran out while it waited for its turn at this contended key"
+        else:
+            why = f"slot {number} timed out; its primary may be busy or have a slow disk"
         return Failed(Code.UNAVAILABLE, why if is_read else why + _NOT_WRITTEN, retry_after_ms=100)
 
 
