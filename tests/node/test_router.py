@@ -71,6 +71,12 @@ class Table:
         self.missing = 0
         self.scan_bytes = 0
         """The work of each call beyond its result."""
+        self.disk_us = 0
+        """The time for which each call waits for the disk."""
+
+    @property
+    def waited_us(self) -> int:
+        return self.disk_us * len(self.calls)
 
     @property
     def work_bytes(self) -> int:
@@ -634,6 +640,24 @@ def test_slow_reads_do_not_blame_a_missing_primary(site: Site, leader: int) -> N
     assert isinstance(result, Failed)
     assert result.code is Code.UNAVAILABLE
     assert result.detail.endswith("its primary may be busy or have a slow disk")
+
+
+@pytest.mark.parametrize(
+    ("keys", "disk_us", "is_overload"), [(100, 1_000, False), (100, 0, True), (2, 1_000, True)]
+)
+def test_a_long_read_from_the_disk_is_no_sign_of_overload(
+    site: Site, keys: int, disk_us: int, is_overload: bool
+) -> None:
+    """A read that fits into one slice, or needs no disk, can only be slow because of a queue."""
+    site.table.leader = ME
+    site.table.scan_bytes = 64_000
+    site.table.disk_us = disk_us
+    for _ in range(2):
+        site.ask(*[Get(b"k")] * keys)
+        site.turn()
+    site.ms += 800
+    site.router.answer_many([(call.ticket, DONE) for call in site.table.calls[:keys]])
+    assert site.admission.admits_small(ahead=0, timeout_ms=500) is not is_overload
 
 
 LOCKED_KEY = Failed(Code.UNAVAILABLE, "key 'a' is locked", 100, "locked")

@@ -104,6 +104,8 @@ class PendingRequest(msgspec.Struct, eq=False):
     """Operations that may have reached a primary already: they are sent again as retries."""
     has_waited: bool = False
     """Whether an operation had to wait for a primary, or for a transaction."""
+    is_disk_bound: bool = False
+    """Whether it has yielded after waits for the disk, so that it is slow even without a queue."""
     leads: dict[int, int] = {}
     causes: dict[int, Failed] | None = None
     """For each operation that a transaction has delayed: the last refusal."""

@@ -281,6 +281,7 @@ class Router:
         reads = self._table.reads
         left = pending.left
         begin_bytes = reads.result_bytes
+        begin_us = reads.waited_us
         written_bytes = 0
         work_bytes_max = reads.work_bytes + SLICE_BYTES
         if not left:
@@ -307,6 +308,7 @@ class Router:
                 if size and self._is_blocked(pending):
                     break
             if reads.work_bytes + written_bytes >= work_bytes_max:
+                pending.is_disk_bound |= reads.waited_us > begin_us
                 break
             left.popleft()
             written_bytes += size
@@ -696,6 +698,7 @@ class Router:
                 pending.has_waited
                 or pending.started is not None
                 or pending.is_large
+                or pending.is_disk_bound
                 or type(pending.results[-1]) is Failed
             ):
                 small = pending.request
