@@ -12,9 +12,10 @@ callback of the event loop. Only Linux counts blocks by thread; elsewhere the cl
 
 from __future__ import annotations
 
-import sys
 from time import perf_counter, thread_time
 from typing import Final
+
+from kvstore.system.resources import blocks_read
 
 SAMPLE_S: Final = 0.000_5
 """The resolution of the clock. A sample takes two system calls."""
@@ -22,17 +23,6 @@ SAMPLE_S: Final = 0.000_5
 WAIT_S_MAX: Final = 0.25
 """A longer wait counts as this long. Background work pauses for a multiple of its waits, and must
 not stay away for hours after a disk has hung or the process was suspended."""
-
-if sys.platform == "linux":
-    from resource import RUSAGE_THREAD, getrusage
-
-    def _blocks_read() -> int:
-        return getrusage(RUSAGE_THREAD).ru_inblock
-
-else:
-
-    def _blocks_read() -> int:
-        return 0
 
 
 def never_waited_us() -> int:
@@ -47,14 +37,14 @@ class DiskWaits:
         self._total_us = 0
         self._sampled_at = perf_counter()
         self._off_cpu_s = self._sampled_at - thread_time()
-        self._blocks = _blocks_read()
+        self._blocks = blocks_read()
 
     def waited_us(self) -> int:
         """Read the clock, in microseconds."""
         now = perf_counter()
         if now - self._sampled_at >= SAMPLE_S:
             off_cpu_s = now - thread_time()
-            blocks = _blocks_read()
+            blocks = blocks_read()
             if blocks != self._blocks:
                 wait_s = min(max(off_cpu_s - self._off_cpu_s, 0), WAIT_S_MAX)
                 self._total_us += round(1e6 * wait_s)

@@ -21,6 +21,16 @@ _UNKNOWN_DISK_BYTES: Final = 1 << 40
 """The size and the free space that are assumed for a disk that cannot be measured."""
 
 
+def blocks_read() -> int:
+    """Return the number of disk blocks that this thread has read; 0 except on Linux."""
+    if sys.platform == "linux":
+        with suppress(ImportError):
+            import resource
+
+            return resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+    return 0
+
+
 def open_files_limits(process: int = 0) -> tuple[int, int]:
     """Return the soft and the hard limit on a process's open files.
 
