@@ -134,9 +134,10 @@ def test_on_a_full_disk_other_jobs_pass_a_large_one_that_has_failed(tmp_path, ca
         assert not job.is_held
         assert "ValueError: no video" in caplog.text
         end_pauses()
-        queue.take(0).fail("small")
-        with queue.take(0) as job:
-            assert job.value == "good"
+        # After passing over a job, a worker picks at random, as it does after a collision.
+        jobs = {job.value: job for job in (queue.take(0), queue.take(0))}
+        jobs["bad"].fail("small")
+        jobs["good"].done()
     with kvstore.open(tmp_path, durability="os", timeout=60) as db:
         queue = recipes.queue(db, "q", attempts=1)
         end_pauses()

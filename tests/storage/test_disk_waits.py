@@ -14,7 +14,7 @@ def test_only_time_off_the_cpu_with_disk_reads_counts(monkeypatch):
     thread = SimpleNamespace(now=0, cpu_s=0, blocks=0)
     monkeypatch.setattr(disk_waits, "perf_counter", lambda: thread.now)
     monkeypatch.setattr(disk_waits, "thread_time", lambda: thread.cpu_s)
-    monkeypatch.setattr(disk_waits, "_blocks_read", lambda: thread.blocks)
+    monkeypatch.setattr(disk_waits, "blocks_read", lambda: thread.blocks)
     waits = disk_waits.DiskWaits()
     thread.now += 1
     assert waits.waited_us() == 0
