@@ -81,7 +81,7 @@ FILES: Final = (
 )
 """What runs, by its path in the last release."""
 
-PASSED_MIN: Final = 1_010
+PASSED_MIN: Final = 1_020
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
 CORRECTED: Final[dict[str, str]] = {}
