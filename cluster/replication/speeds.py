@@ -70,13 +70,18 @@ class Speeds:
     def __init__(self, reachable: AbstractSet[NodeId]) -> None:
         self._reachable = reachable
         self._reports: dict[NodeId, SpeedReport] = {}
+        self._delayed: set[NodeId] = set()
+        """The nodes whose report is not fast."""
 
     def learn(self, node: NodeId, report: SpeedReport | None) -> None:
         """Replace a node's report; None removes it."""
+        self._delayed.discard(node)
         if report is None:
             self._reports.pop(node, None)
-        else:
-            self._reports[node] = report
+            return
+        self._reports[node] = report
+        if not report.is_fast:
+            self._delayed.add(node)
 
     def reports(self) -> dict[NodeId, SpeedReport]:
         """Return the reports of the reachable nodes."""
@@ -84,7 +89,7 @@ class Speeds:
 
     def are_all_fast(self) -> bool:
         """Whether no reachable node reports a delay."""
-        return all(report.is_fast for report in self.reports().values())
+        return self._delayed.isdisjoint(self._reachable)
 
     def step_ms(self, node: NodeId) -> int:
         """Return the time to allow for one durable step on a node; 0 if it is fast or unknown."""
