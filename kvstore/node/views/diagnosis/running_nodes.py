@@ -105,7 +105,7 @@ def slow_disks(report: ClusterReport) -> list[Diagnosis]:
             "warning",
             f"{whose} {join_names(slow)} {'needs' if len(slow) == 1 else 'need'} "
             f"{max(syncs_ms.values()):.0f} ms for a sync",
-            "Every write waits for it",
+            "Writes take that long, unless faster nodes lead and form a quorum",
             "use a local SSD, and do not share it with other write-heavy programs",
             slow,
         )
