@@ -13,6 +13,7 @@ from kvstore.wire.protocol import Snapshot
 from tests.simulation.backups import begin_snapshot
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.machines import Machine
+from tests.simulation.points import Points
 from tests.simulation.test_slow_disks import SLOTS, happens_within, led_by, set_sync_time
 from tests.simulation.test_transaction_progress import BALANCE, open_accounts, total, transfer
 
@@ -110,3 +111,13 @@ def test_a_transaction_with_a_scan_commits_beside_other_writes(cluster):
 def test_a_backup_ends_beside_steady_transfers(cluster):
     cluster.start_transfers(open_accounts(cluster, 100), clients=8)
     assert isinstance(cluster.result_of(begin_snapshot(cluster.machines[0])).answer, Snapshot)
+
+
+def test_a_continuous_backup_takes_points_beside_steady_transfers(cluster):
+    cluster.start_transfers(open_accounts(cluster, 100), clients=8)
+    points = Points(cluster.machines, cluster.caller)
+    task = cluster.caller.process.spawn(points.run(every_s=5 * cluster.sync_s))
+    has_points = happens_within(cluster, cluster.limit_s, lambda: points.counts["points"] >= 3)
+    points.stopping = True
+    cluster.result_of(task)
+    assert has_points, points.counts
