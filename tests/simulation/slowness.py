@@ -2,18 +2,21 @@
 
 A slow seed has its `Speeds` during the chaos and the liveness phase, whose limits grow by
 `Speeds.allowance_s`. After the verdict, one node must fetch `BALLAST_BYTES` at these speeds. It has
-missed them, or replaces a lost disk, or joins.
+missed them, or replaces a lost disk, or joins. Finally, writes must not wait for one slow disk.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from kvstore.cluster.replication.messages import Chunk, Install, Pulled
+from kvstore.cluster.replication.slow_nodes import OUTLIER_SYNC_MS
 from kvstore.cluster.slot_table import SlotTable
+from kvstore.errors import KVError
 from tests.simulation.faults import COPIES_MIN
 from tests.simulation.plan import rng_of
 from tests.simulation.process_loop import Violation
@@ -33,6 +36,8 @@ BALLAST_BYTES = VALUES * VALUE_BYTES
 SENT_RATIO_MAX = 1.2
 COPY_S_MAX = 30.0
 """Limit for the copy with fast disks and links."""
+DEMOTION_S_MAX = 15.0
+"""Limit until the other nodes lead the slots of a slow disk (R38)."""
 
 
 @contextmanager
@@ -102,6 +107,31 @@ class Slowness:
             world.demand_repair(limit_s)
         if counts.total() > SENT_RATIO_MAX * max(len(counts), VALUES):
             raise Violation(f"sent too often: {counts.total()} values for {len(counts)}")
+
+    def demand_fast_quorum(self) -> None:
+        """Check that one slow disk soon delays no writes, if each slot has a quorum without it.
+
+        Raises:
+            Violation: writes to some slot still take as long as its fsyncs.
+        """
+        world, speeds = self._world, self._speeds
+        is_outlier = not speeds.on_all and 1_000 * speeds.sync_seconds > OUTLIER_SYNC_MS
+        if is_outlier and world.auditor.may_lose_a_disk(COPIES_MIN):
+            with self.applied():
+                world.call("the writing beside a slow disk", self._write_until_fast())
+
+    async def _write_until_fast(self) -> None:
+        world = self._world
+        universe, client = world.universe, world.callers[0].client
+        values = {f"fast:{number}": number for number in range(10 * world.auditor.slot_count)}
+        end = universe.now + DEMOTION_S_MAX
+        while (begun := universe.now) < end:
+            with suppress(KVError):
+                await client.put_many(values, timeout=DEMOTION_S_MAX)
+                if universe.now - begun < self._speeds.sync_seconds:
+                    return
+            await asyncio.sleep(0.1)
+        raise Violation(f"writes still wait for one slow disk after {DEMOTION_S_MAX:g} s")
 
     async def _write_ballast(self) -> None:
         client = self._world.callers[0].client

@@ -165,6 +165,7 @@ class World:
             self._judge()
             if self._slowness:
                 self._slowness.demand_copy()
+                self._slowness.demand_fast_quorum()
         return self.trace
 
     @property
