@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 import pytest
+from msgspec.structs import replace
 
 from kvstore.client.core import ClientCore
 from kvstore.client.delays import QUIET_S, REPEAT_S
@@ -487,3 +488,30 @@ def test_a_fetch_that_keeps_failing_is_logged_and_goes_on(caplog) -> None:
     assert "slot 1: no quorum" in message
     c.pages[1] = Page([b"k1"], [record(390)], more=False)
     assert c.next(HEARTBEAT_TIMEOUT_S) == State(b"k1", record(390))
+
+
+def test_a_primary_that_answers_after_its_relay_was_refused_is_asked_again() -> None:
+    cluster = Cluster()
+    for _ in range(4):
+        cluster.core.table.note_failure(NODES[1], cluster.now, silent=True)
+    late = []
+
+    def listen(step):
+        """Each node serves its own slots, and relays none. Routes arrive after other answers."""
+        heard = []
+        for address, frame in step.sends:
+            if isinstance(frame, RouteQuery):
+                late.append((address, replace(cluster.routes(), id=frame.id)))
+                continue
+            for slot in frame.slots:
+                leads = NODES[PRIMARIES[slot]] == address
+                state = WatchState.STARTED if leads else WatchState.MOVED
+                heard.append((address, Watched([SlotTold(slot, state, 0, PRIMARIES[slot] + 1)])))
+        if heard or late:
+            return heard or [late.pop()]
+        cluster.now = min(step.deadline, cluster.now + 1)
+        return [(address, Watched([])) for address in (NODES[0], NODES[2])]
+
+    cluster._listen = listen
+    cluster.run(cluster.session.begin(cluster.now + 60))
+    assert not cluster.session.missing_slots

@@ -10,6 +10,7 @@ import pytest
 from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.http.cluster_client import ClusterClient
 from kvstore.node import watch_relay
 from kvstore.node.watching import HEARTBEAT_MS
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
@@ -203,3 +204,23 @@ async def test_the_end_of_a_relay_costs_a_lagging_reader_no_values(tmp_path: Pat
                 await asyncio.sleep(1)
                 for _ in range(12 * len(keys)):
                     assert (await anext(watch)).type == "put"
+
+
+@pytest.mark.long
+async def test_a_watch_for_http_is_relayed_around_a_broken_link(tmp_path, monkeypatch):
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        first, second, last = cluster.sites
+        connect = first.node.dialler.connect
+
+        async def dial(make, address):
+            if address == last.address:
+                raise ConnectionRefusedError
+            return await connect(make, address)
+
+        monkeypatch.setattr(first.node.dialler, "connect", dial)
+        client = ClusterClient(first.node, snapshot_bytes_max=0)
+        client.core.table.note_failure(second.address, client.core.now(), silent=True)
+        async with await client.watch(b"k", None, 120) as watch, outside(cluster, 3) as db:
+            await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
+            assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
+        await client.close()
