@@ -96,13 +96,16 @@ class Speeds:
         report = self._reports.get(node)
         return 0 if report is None else STEP_SYNCS * report.sync_ms
 
-    def commit_ms(self, members: Collection[NodeId]) -> int:
+    def commit_ms(self, members: Collection[NodeId], unlinked: Collection[NodeId] = ()) -> int:
         """Return the time to allow for one durable step on the fastest majority of these members.
 
-        Returns 0 if no majority is reachable, because more time would not help.
+        If another node takes the step, pass the nodes that it cannot reach as ``unlinked``. Returns
+        0 if no majority is reachable, because more time would not help.
         """
-        times_ms = sorted(self.step_ms(node) for node in members if node in self._reachable)
+        reachable = [node for node in members if node in self._reachable]
+        linked = [node for node in reachable if node not in unlinked]
         last_needed = len(members) // 2
+        times_ms = sorted(map(self.step_ms, linked if last_needed < len(linked) else reachable))
         return times_ms[last_needed] if last_needed < len(times_ms) else 0
 
     def slowest_step_ms(self) -> int:

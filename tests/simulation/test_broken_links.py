@@ -10,7 +10,7 @@ from kvstore.wire.protocol import Request
 from tests.simulation import planted_elections
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.network import ack_timeouts
-from tests.simulation.test_slow_disks import SLOTS, led_by
+from tests.simulation.test_slow_disks import KEYS, SLOTS, happens_within, led_by, set_sync_time
 
 pytestmark = pytest.mark.long
 
@@ -104,3 +104,18 @@ def test_a_minority_keeps_its_primaries_for_a_partial_backup(silently):
         machine.crash(silently=silently)
     cluster.pass_time(12)
     assert [*map(led_by, survivors)] == before
+
+
+def test_timers_allow_for_a_slow_disk_that_only_a_node_behind_a_broken_link_needs():
+    cluster = with_copies(5)
+    by_id = {machine.id: machine for machine in cluster.machines}
+    members = cluster.machines[0].node.table.members_of(0)
+    dead, preferred, other, distant, slow = (by_id[member] for member in members)
+    set_sync_time([slow], 2)
+    cut(preferred, distant)
+    cluster.call(cluster.caller.client.put_many(dict.fromkeys(KEYS, 1)))
+    cluster.pass_time(10)
+    dead.crash(silently=False)
+    assert happens_within(cluster, 20, lambda: 0 in led_by(preferred))
+    assert not happens_within(cluster, 5, lambda: 0 not in led_by(preferred))
+    assert other.node.table.commit_ms([0]) >= 2_000
