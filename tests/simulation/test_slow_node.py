@@ -57,6 +57,18 @@ def test_the_others_take_the_slots_of_a_node_behind_a_congested_link():
     assert [node.cause for node in healthy[0].node.board.status().slow_nodes] == ["links"]
 
 
+def test_a_replaced_primary_steps_down_before_its_congested_links_deliver_the_election():
+    """Until then, the watches at that node would be silent."""
+    cluster = CalmCluster(SLOTS)
+    *healthy, slow = cluster.machines
+    slow.network.bytes_per_s[slow.host] = 100_000
+    keys = [key for key in KEYS if slot_of(key.encode(), SLOTS) not in led_by(slow)]
+    for key in keys:
+        cluster.call(cluster.caller.client.put(key, Random(0).randbytes(4_000_000 // len(keys))))
+    assert happens_within(cluster, 15, lambda: len(led_by(*healthy)) == SLOTS)
+    assert happens_within(cluster, 3, lambda: not led_by(slow))
+
+
 def test_a_slot_that_congests_each_of_its_primaries_does_not_keep_moving():
     cluster = CalmCluster(SLOTS)
     network = cluster.machines[0].network
