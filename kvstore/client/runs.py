@@ -11,6 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from kvstore.client.reasons import Reason
 from kvstore.client.routing import NOBODY
 from kvstore.cluster.large_values import PART_BYTES, PARTS
 from kvstore.cluster.limits import FRAME_BYTES_MAX, REQUEST_OPERATIONS_MAX
@@ -52,6 +53,7 @@ class Run:
         node_until: When the server-side timeout of the last attempt expires, on the client's clock.
         asked: The address of the node at which the last attempt failed.
         why: The error message of the last failure.
+        reason: The reason code that belongs to `why`.
         refusals: The errors in the last reply, by the operation's index in this request.
     """
 
@@ -71,6 +73,7 @@ class Run:
     node_until: float = 0.0
     asked: str = NOBODY
     why: str = ""
+    reason: Reason = Reason.UNAVAILABLE
     refusals: dict[int, Failed] = field(default_factory=dict)
 
     def part(self, start: int, stop: int, refusals: dict[int, Failed]) -> Run:
@@ -91,8 +94,10 @@ class Run:
             ambiguous=self.ambiguous,
             attempts=self.attempts,
             unknowns=self.unknowns,
+            node_until=self.node_until,
             asked=self.asked,
             why=self.why,
+            reason=self.reason,
             refusals=refusals,
         )
 
@@ -114,7 +119,7 @@ class Run:
         # The positions become `seen`, from which the primary searches its log for duplicates of the
         # new ids (rule 5 of `protocol.md`).
         fresh = Run(client, numbers, indices, ops, slots, list(positions.values()), self.primary)
-        fresh.attempts = self.attempts + 1
+        fresh.attempts = self.attempts
         return fresh
 
     def may_have_written(self, offset: int) -> bool:

@@ -1,0 +1,58 @@
+"""Turns a node's error into the reason code on which retries depend.
+
+Released nodes tell some errors apart only by their text, and released clients compare with those
+texts, so nodes keep them. `reason_of` is the only place where the retry logic reads a text.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+from kvstore.cluster.operations import (
+    NO_MEMBER,
+    NODE_OVERLOADED,
+    TOO_MANY_TRANSACTIONS,
+    Code,
+    Failed,
+)
+
+TRY_AGAIN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED, Code.DEADLINE, Code.UNKNOWN))
+"""Codes of temporary failures, which are worth a retry."""
+
+
+class Reason(Enum):
+    """Why an attempt has failed."""
+
+    FINAL = auto()
+    """Every node would give the same error again."""
+    ONE_SLOT_ONLY = auto()
+    """The keys of a batch must share a slot. Up to release 0.5, that holds for every batch."""
+    UNAVAILABLE = auto()
+    """The node, a quorum or a locked key was not available in time."""
+    NOT_A_MEMBER = auto()
+    """The node has left the cluster."""
+    UNKNOWN = auto()
+    """The node cannot tell whether the write was applied."""
+    BACKLOG = auto()
+    """The node's backlog of transactions has refused the batch."""
+    BACKLOG_TIMEOUT = auto()
+    """The batch was still in that backlog when its attempt timed out."""
+    NODE_QUEUE = auto()
+    """The node's queue of requests is full, or its wait is longer than the attempt's timeout."""
+    OTHER_LIMIT = auto()
+    """The node has reached another limit. For example, its disk is full."""
+
+
+def reason_of(failed: Failed) -> Reason:
+    """Return the reason code for an error from a node of any release."""
+    text = failed.detail
+    if failed.code not in TRY_AGAIN:
+        return Reason.ONE_SLOT_ONLY if "must share a slot" in text else Reason.FINAL
+    if failed.code is Code.UNKNOWN:
+        return Reason.UNKNOWN
+    if failed.code is Code.OVERLOADED:
+        return Reason.NODE_QUEUE if text.startswith(NODE_OVERLOADED) else Reason.OTHER_LIMIT
+    if text.startswith(TOO_MANY_TRANSACTIONS):
+        return Reason.BACKLOG if text == TOO_MANY_TRANSACTIONS else Reason.BACKLOG_TIMEOUT
+    return Reason.NOT_A_MEMBER if failed == NO_MEMBER else Reason.UNAVAILABLE
