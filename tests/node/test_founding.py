@@ -16,7 +16,7 @@ from kvstore.cluster.topology.changes import Leave, Together, Weigh
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import SetupError
 from kvstore.node.dialling import PLAIN
-from kvstore.node.membership.founding import NoMember
+from kvstore.node.membership.founding import NoMember, make_founding
 from kvstore.node.membership.founding import ask as ask_node
 from kvstore.wire.protocol import Request, RouteQuery
 from tests.support.cluster_harness import SLOT_COUNT, Cluster
@@ -123,3 +123,67 @@ async def test_a_slot_that_others_have_held_is_not_founded_again(tmp_path: Path)
             await site.start()
         await asyncio.gather(*(site.node.wait_ready() for site in sites))
         assert await ask(first, [Get(key) for key in keys]) == {Found}
+
+
+async def open_founders(cluster: Cluster, *orders: str) -> list[Site]:
+    """Open a founder for each list, in which 0 stands for the one with the lowest address."""
+    sites = sorted((cluster.add() for _ in orders), key=lambda site: site.address)
+    for site, order in zip(sites, orders, strict=True):
+        await site.open(tuple(sites[int(digit)].address for digit in order))
+    return sites
+
+
+@pytest.mark.parametrize("orders", [("012", "102", "201"), ("102", "012", "201")])
+@pytest.mark.long
+async def test_founders_with_different_orders_found_one_cluster(tmp_path, orders) -> None:
+    async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
+        sites = await open_founders(Cluster(tmp_path, stack), *orders)
+        await asyncio.gather(*(site.enter() for site in sites))
+        assert len({site.topology.cluster_id for site in sites}) == 1
+
+
+async def test_the_first_founder_founds_beside_a_release_that_sends_no_list(tmp_path) -> None:
+    async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
+        old, first = await open_founders(Cluster(tmp_path, stack), "10", "10")
+        old.startup.arrival.on_founding = lambda _: make_founding(None, old.member)
+        await first.enter()
+        assert len(first.topology.nodes) == 2
+
+
+@pytest.mark.parametrize("orders", [("01", "12", "20"), ("10", "01")])
+async def test_lists_that_cannot_found_one_cluster_are_named(tmp_path, orders) -> None:
+    async with AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
+        first, second, *_ = await open_founders(Cluster(tmp_path, stack), *orders)
+        listed = ",".join(second.startup.entry.founders)
+        with pytest.raises(SetupError, match=f"{second.address} has {listed}.*same --founders"):
+            await first.enter()
+
+
+async def test_founders_with_equal_names_are_told_the_option(tmp_path) -> None:
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        first, second = cluster.add(), cluster.add()
+        second.name = first.name
+        for site in cluster.sites:
+            await site.open((first.address, second.address))
+        with pytest.raises(SetupError, match=f"{second.address} have the same name.*--name"):
+            await first.enter()
+
+
+@pytest.mark.long
+async def test_a_sole_founder_is_advised_to_join_once_there_is_another_machine(tmp_path) -> None:
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        (first,) = await open_founders(cluster, "0")
+        await first.enter()
+        near = cluster.add()
+        await near.join(first)
+        assert first.node.board.status().advice == []
+        far = cluster.add()
+        far.address = f"127.0.0.2:{far.port}"
+        await far.join(first)
+        (advice,) = first.node.board.status().advice
+        assert advice.endswith(f"replace --founders with --join {far.address}")
+        await first.stop()
+        await first.join(near)
+        assert first.node.board.status().advice == []
