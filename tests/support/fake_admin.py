@@ -105,7 +105,8 @@ class FakeOverview:
     async def report(self, age_s: float = 0.0) -> ClusterReport:
         cluster, reports = self.node.cluster, {}
         for node in cluster.nodes:
-            if node.at not in cluster.killed:
+            is_reached = (node.at in cluster.cut_off) == (self.node.at in cluster.cut_off)
+            if is_reached and node.at not in cluster.killed:
                 reports[node.name] = await node.report(0)
         routes = cluster.routes()
         nodes = [Node(n.id, n.name, f"{n.name}:1", f"{n.name}:2", n.zone) for n in routes.nodes]
@@ -135,6 +136,7 @@ class FakeAdmin(FakeCluster):
         self.http_addresses: list[str] = []
         self.unled: set[int] = set()
         self.founded = True
+        self.cut_off: set[int] = set()
         self.killed: set[int] = set()
         self.offsets_ms: dict[str, int] = {}
 
