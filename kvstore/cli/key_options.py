@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 class KeyOption(click.Option):
     """An option that takes its last value, and warns if it was also given with another."""
 
+    hint = ""
+    """The end of the warning."""
+
     def __init__(self, names: Sequence[str], default: str | None = None, **attributes: Any) -> None:
         super().__init__(names, multiple=True, callback=self._choose, **attributes)
         if default is not None:  # click's constructor would demand a list
@@ -34,7 +37,8 @@ class KeyOption(click.Option):
 
     def _report_conflict(self, given: tuple[str, ...]) -> None:
         click.echo(
-            f"kvstore: {self.opts[0]} is repeated, and only the last one counts: {given[-1]!r}",
+            f"kvstore: {self.opts[0]} is repeated, and only the last one counts: {given[-1]!r}"
+            + self.hint,
             err=True,
         )
 

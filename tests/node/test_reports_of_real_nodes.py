@@ -83,3 +83,10 @@ async def test_a_node_is_behind_until_it_has_caught_up(tmp_path, monkeypatch):
             report = await report_when(other, lambda report: report.headline == headline)
             assert {node.name for node in report.nodes if not node.must_stay} == {slow.name}
         await report_when(other, lambda report: not any(node.must_stay for node in report.nodes))
+
+
+@pytest.mark.parametrize(("zones", "named"), [("aaa-", [["n4"]]), ("aa-", []), ("----", [])])
+async def test_a_forgotten_zone_gets_advice_if_it_affects_placement(tmp_path, zones, named):
+    async with running_cluster(tmp_path, *(zone.strip("-") for zone in zones)) as cluster:
+        report = await report_when(cluster.sites[0], lambda report: not report.problems)
+    assert [one.nodes for one in report.advice if one.kind == "missing-zones"] == named

@@ -32,6 +32,7 @@ def find_advice(report: ClusterReport) -> list[Diagnosis]:
         *_old_point(report),
         *_one_copy(report),
         *_one_machine(report),
+        *_missing_zones(report),
         *_authorities(report),
         *reused_addresses(report),
         *reported_advice(report),
@@ -124,6 +125,25 @@ def _one_machine(report: ClusterReport) -> list[Diagnosis]:
             f"{share_of_keys(slots, report.slot_count)} can be stopped by the loss of one machine",
             "Too many of their copies are on that machine",
             remedy,
+        )
+    ]
+
+
+def _missing_zones(report: ClusterReport) -> list[Diagnosis]:
+    """Give advice if only some nodes have a zone, unless each node holds all slots anyway."""
+    nodes = [node for node in report.nodes if not node.leaving]
+    names = [node.name for node in nodes if not node.zone]
+    if len(names) in (0, len(nodes)) or not 1 < report.replicas < len(nodes):
+        return []
+    options = " ".join(f"--zone {name}=ZONE" for name in names)
+    return [
+        Diagnosis(
+            "missing-zones",
+            "advice",
+            f"All nodes have a zone except {join_names(names)}",
+            "Copies go to different zones, so some nodes may hold far more than their share",
+            f"assign the missing zones: kvstore rebalance {options}",
+            names,
         )
     ]
 
