@@ -8,15 +8,19 @@ from contextlib import suppress
 from kvstore.system.sockets import reuse_address
 
 
-def open_sockets(host: str, port: int) -> list[socket.socket]:
-    """Return a socket bound to `port` for each address of `host`. The sockets do not listen yet.
+def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
+    """Return a socket bound to `port` for each address of `host` and `aliases`, not listening yet.
 
     With the host ``::``, the IPv6 socket also accepts IPv4 connections.
 
     Raises:
         OSError: the host cannot be resolved, or one of its addresses cannot be bound.
     """
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    found = [
+        info
+        for each in (host, *aliases)
+        for info in socket.getaddrinfo(each, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    ]
     opened: list[socket.socket] = []
     try:
         for family, kind, protocol, _, address in dict.fromkeys(found):

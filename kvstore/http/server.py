@@ -26,20 +26,21 @@ _NO_TLS: Final = (
 )
 
 
-async def start_http(app: App, host: str, port: int) -> HttpRunner:
+async def start_http(app: App, host: str, port: int, *aliases: str) -> HttpRunner:
     """Start the HTTP server. Stop it with `HttpRunner.cleanup`.
 
     Args:
         app: Answers the requests.
         host: The address to bind.
         port: The port; 0 for any free one, which `HttpRunner.port` tells.
+        aliases: Further addresses to bind.
 
     Raises:
         SetupError: the port is taken or cannot be bound.
     """
     runner = HttpRunner(app)
     try:
-        await runner.listen(host, port)
+        await runner.listen(host, port, *aliases)
     except OSError as error:
         await runner.cleanup()
         if error.errno == errno.EADDRINUSE:
@@ -69,7 +70,7 @@ class HttpRunner:
         self.port = 0
         """The port of the first socket."""
 
-    async def listen(self, host: str, port: int) -> None:
+    async def listen(self, host: str, port: int, *aliases: str) -> None:
         """Start to accept connections: with TLS if the node has a certificate.
 
         Raises:
@@ -79,11 +80,11 @@ class HttpRunner:
         if security.credentials is None:
             everywhere = host == "::"  # asyncio would listen on IPv6 only
             self._listener = await self._loop.create_server(
-                self._new_connection, None if everywhere else host, port, backlog=1024
+                self._new_connection, None if everywhere else [host, *aliases], port, backlog=1024
             )
             self.port = int(self._listener.sockets[0].getsockname()[1])
             return
-        sockets = open_sockets(host, port)
+        sockets = open_sockets(host, port, *aliases)
         self.port = int(sockets[0].getsockname()[1])
         self._listener = TlsListener(
             sockets,

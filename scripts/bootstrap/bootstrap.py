@@ -82,7 +82,7 @@ class Bootstrap:
         if self._members:
             self._founding.finish()
         self._abandoned = self._left_by_failed_run(Hosts(saved).nodes)
-        self._processes = Processes(options, Machines(options))
+        self._processes = Processes(options, Machines(options), self._nodes)
         self._services = self._settle_services(Machines(options))
         self._runner = self._services or self._processes
         self._readiness = Readiness(self._health, self._runner, options.timeout_s)
@@ -165,12 +165,16 @@ class Bootstrap:
         self._administrator.make_certificates(self._nodes)
         if self._services is not None:
             self._take_over(self._services)
+            if not (self._members or self._newcomers or self._replaced):
+                self._services.found_again_if_empty(self._nodes)
         self._start_all()
         if not self._options.dry_run:
             self._wait_until_ready()
             self._founding.finish()
             self._check_one_cluster()
             self._remember()
+            if self._services is not None and self._services.stop_founding_alone(self._nodes):
+                print(f"{self._nodes[0].name} has `join` instead of `founders` for its next start")
         if self._services is not None:
             self._add_backup(self._services)
             self._add_monitoring()

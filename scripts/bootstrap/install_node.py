@@ -54,6 +54,8 @@ class Plan(TypedDict):
     """For a ``node.toml`` that exists: its other lines are the operator's. None removes a line."""
     afresh: bool
     """Whether to ignore an existing ``node.toml``, because a failed run has left it."""
+    founds_again: NotRequired[bool]
+    """Whether no machine has data, so that the nodes cannot join each other."""
     if_running: Literal["write", "defer", "restart"]
     """What to do with new settings if the service runs: write them, leave them for a later plan,
     or write them and restart the service."""
@@ -128,6 +130,20 @@ class Steps:
         else:
             print("outdated" if is_changed or _is_outdated() else "running")
 
+    def stop_founding_alone(self) -> None:
+        """Replace ``founders`` by the plan's ``join``, if this node is the only founder."""
+        old = _old_settings()
+        if len(_addresses(old, "founders")) != 1:
+            return
+        try:
+            new = with_settings(old, {"founders": None, "join": self._plan["changes"]["join"]})
+        except SystemExit:  # the operator's own layout; `kvstore status` advises the change
+            return
+        before = NODE_FILE.stat()
+        self._write(NODE_FILE, new.encode())
+        # A newer file would demand a restart, which a cluster with one copy does not allow.
+        os.utime(NODE_FILE, ns=(before.st_atime_ns, before.st_mtime_ns))
+
     def _step(self, text: str, action: Callable[[], object]) -> None:
         print(f"- {text}", flush=True)
         if not self._dry_run:
@@ -164,6 +180,8 @@ class Steps:
 
     def _new_settings(self) -> str:
         old = "" if self._plan["afresh"] else _old_settings()
+        if self._plan.get("founds_again"):
+            old = with_founders(old, self._plan["settings"]["founders"])
         return with_settings(old, self._plan["changes"] if old else self._plan["settings"])
 
     def _write_certificates(self) -> None:
@@ -295,6 +313,19 @@ def with_settings(text: str, changes: dict[str, Any]) -> str:
     return changed
 
 
+def with_founders(text: str, founders: list[str]) -> str:
+    """Return a settings file with these founders, unless it names only nodes of another cluster."""
+    if {*_addresses(text, "founders"), *_addresses(text, "join")}.isdisjoint(founders):
+        return text
+    joining = dict.fromkeys(("join", "replace", "rejoin"))
+    return with_settings(text, joining | {"founders": founders})
+
+
+def _addresses(text: str, setting: str) -> list[str]:
+    value = tomllib.loads(text).get(setting, [])
+    return value.split(",") if isinstance(value, str) else list(value)
+
+
 def backup_environment(before: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
     """Return the variables of the backup service after a change.
 
@@ -371,6 +402,8 @@ def main() -> None:
     steps = Steps(Path(__file__).parent, dry_run="--dry-run" in sys.argv)
     if "--check" in sys.argv:
         steps.check()
+    elif "--stop-founding-alone" in sys.argv:
+        steps.stop_founding_alone()
     else:
         steps.all()
 

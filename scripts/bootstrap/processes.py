@@ -10,10 +10,12 @@ import base64
 import shlex
 from typing import TYPE_CHECKING, Final
 
+from scripts.bootstrap.listening import listening_host
 from scripts.bootstrap.lost_data import SET_ASIDE
 from scripts.bootstrap.options import command_readings, shown
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
     from scripts.bootstrap.machines import Machines
@@ -87,7 +89,8 @@ class Processes:
 
     SETTINGS_ADVICE: Final = "A running node keeps its settings: to change them, first use --stop"
 
-    def __init__(self, options: Options, machines: Machines) -> None:
+    def __init__(self, options: Options, machines: Machines, nodes: Sequence[Node]) -> None:
+        self._nodes = nodes
         self._options = options
         self._machines = machines
 
@@ -117,6 +120,10 @@ class Processes:
             **setup.defaults,
             **setup.entry,
         }
+        if not self._options.dry_run:
+            host = listening_host(node, self._nodes, self._machines)
+            if host != node.host:
+                settings |= {"host": host, "advertised-address": node.address}
         if setup.certs is not None:
             settings["certs"] = f"{node.name}.certs"
         return [

@@ -15,17 +15,19 @@ import json
 import shlex
 import tempfile
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from scripts.bootstrap.health import READY, Health
 from scripts.bootstrap.install_node import DATA, NODE_FILE, PREVIOUS_FILE, BackupKind, Plan
 from scripts.bootstrap.lost_data import SET_ASIDE
+from scripts.bootstrap.machines import MachineError
 from scripts.bootstrap.options import Setup, UsageError
 from scripts.bootstrap.packages import LOCK, ROOT, Kind, Packages
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Sequence
 
     from scripts.bootstrap.machines import Machines
     from scripts.bootstrap.options import Node, Options
@@ -102,6 +104,7 @@ class Services:
         self._machines = machines
         self._packages: Packages | None = None
         self._checked: list[tuple[Kind, list[str]]] = []
+        self._founds_again = False
 
     def check(self, node: Node) -> None:
         """Check that a node's machine can be reached, and has what a service needs."""
@@ -143,6 +146,22 @@ class Services:
         plan["if_running"] = "restart"
         if _begins_trial(self._install(node, plan, setup.certs)):
             self._on_trial[node] = "restart"
+
+    def stop_founding_alone(self, nodes: Sequence[Node]) -> bool:
+        """Give `join` to the sole founder of a grown cluster; return whether it has changed.
+
+        Without its disk, it could otherwise found an empty cluster. All ``nodes`` must be ready.
+        """
+        if len(nodes) == 1:
+            return False
+        plan = self._plan(nodes[0], Setup({"join": ",".join(node.address for node in nodes)}))
+        return bool(self._install(nodes[0], plan, None, "--stop-founding-alone"))
+
+    def found_again_if_empty(self, nodes: Sequence[Node]) -> None:
+        """Let `start` make all nodes founders if none has data: there is no cluster to join."""
+        find_data = f"ls {DATA}/IDENTITY 2>/dev/null || true"
+        with suppress(MachineError):  # that machine may have data, and `start` reports it
+            self._founds_again = not any(self._as_root(node, find_data) for node in nodes)
 
     def accept_settings(self) -> None:
         """End the trial of all new settings, because their nodes are ready."""
@@ -244,6 +263,7 @@ class Services:
             settings=initial | _entry(setup.entry) | self._given,
             changes=(_entry(setup.entry) if "join" in setup.entry else {}) | self._given,
             afresh=any(node.host == old.host for old in self._abandoned),
+            founds_again=self._founds_again,
             if_running="write",
             backup=None,
         )

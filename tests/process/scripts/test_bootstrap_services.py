@@ -105,6 +105,29 @@ def test_machines_are_set_up_restarted_repaired_added_and_replaced(tmp_path):
             assert "would be" not in operator.run("--dry-run")
 
 
+def test_a_sole_founder_joins_once_its_cluster_has_grown_unless_all_data_is_lost(tmp_path):
+    with SystemdMachines(tmp_path, 2) as machines:
+        operator = Operator(tmp_path / "admin", machines)
+        first, second = machines.hosts
+
+        def entry():
+            return machines.run(first, "grep -Eo '^(founders|join)' /etc/ringkv/node.toml").split()
+
+        operator.run("--service", "--insecure", first, "--", "--slot-count", "4")
+        assert entry() == ["founders"]
+        operator.run("--join", second)
+        assert entry() == ["join"]
+        assert "would be" not in operator.run("--dry-run"), "one copy allows no restart"
+        operator.run("--stop")
+        operator.run()
+        assert entry() == ["join"]
+
+        for host in machines.hosts:
+            machines.run(host, "systemctl stop ringkv; rm -r /var/lib/ringkv")
+        operator.run()
+        assert operator.members(f"kv://{first}") == ["n1", "n2"]
+
+
 def test_mistakes_are_corrected_and_data_stays_on_its_disk(tmp_path):
     with SystemdMachines(tmp_path, 3) as machines:
         operator = Operator(tmp_path / "admin", machines)
