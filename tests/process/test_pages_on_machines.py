@@ -71,7 +71,7 @@ def test_upgrading(tmp_path):
             terminal.paste("ssh 10.0.0.1 systemctl start ringkv-backup")
 
             # The link leads back to release 0.4, which refuses the newer data format.
-            _, switch, _ = commands("operate/upgrading.md", "Downgrade")
+            _, switch = commands("operate/upgrading.md", "Downgrade")
             terminal.paste(switch, OLD=old)
             log = "ssh 10.0.0.1 journalctl -u ringkv"
             wait_for(lambda: "written by a newer release" in terminal.paste(log), "a refusal")

@@ -103,7 +103,8 @@ def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
     # Only a batch of more than 24 slots counts as large (R24).
     transacting, slot_count = ((old, new), 32) if has_transactions else ((), 16)
     cluster = cluster_with(old, tmp_path, slot_count)
-    can_stop, status = commands("operate/upgrading.md", "By hand")
+    (can_stop,) = commands("operate/upgrading.md", "By hand")
+    status = 'kvstore status  # until it says "no problems"'
     terminal = Terminal(tmp_path)
     terminal.variables["KVSTORE_URL"] = cluster.url
     with (
