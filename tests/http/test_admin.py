@@ -64,6 +64,7 @@ async def test_live_and_ready_are_separate_health_checks(http: Harness) -> None:
     answer = await http.ask("GET", "/health/ready")
     assert (answer.status, answer.problem) == (503, "not-ready")
     assert answer.json["detail"] == "slot 5 has no primary"
+    assert (await http.ask("GET", "/health/caught-up")).problem == "not-ready"
     assert (await http.ask("GET", "/health/live")).status == 200
 
 

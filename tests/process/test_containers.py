@@ -84,6 +84,34 @@ def hosts_file(network, names):
     return "127.0.0.1 localhost\n" + "".join(lines)
 
 
+def probes(containers):
+    """The commands that succeed in a healthy container."""
+    yield [sys.executable, DEPLOY / "healthy.py"]
+    if containers is in_kubernetes:
+        path = pod()["containers"][0]["readinessProbe"]["httpGet"]["path"]
+        yield ["curl", "--fail", "--insecure", f"https://127.0.0.1:8401{path}"]
+
+
+def back_up(folder, inside, token):
+    """Run the container of `backup.yaml` until it has a point, with a folder for the bucket."""
+    manifest = yaml.safe_load((DEPLOY / "kubernetes/backup.yaml").read_text())
+    (container,) = manifest["spec"]["template"]["spec"]["containers"]
+    (folder / "ca").mkdir()
+    shutil.copy(folder / "certs/ca.crt", folder / "ca")
+    variables = {each["name"]: each.get("value", "") for each in container["env"]}
+    variables |= of_the_image(folder / "unused")
+    variables |= {"KVSTORE_CERTS": folder / "ca", "KVSTORE_TOKEN": token}
+    command = [word.replace("$(FOLDER)", f"{folder}/points") for word in container["command"]]
+    log = folder / "backup.log"
+    with log.open("w") as out:
+        saving = subprocess.Popen([*inside, *command], env=variables, stdout=out, stderr=out)
+    try:
+        wait_for(lambda: "can be restored" in log.read_text(), "the backup has a point")
+    finally:
+        saving.terminate()
+        assert saving.wait() == 0, log.read_text()
+
+
 def kvstore(*arguments):
     command = [BIN / "kvstore", *arguments]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
@@ -122,8 +150,10 @@ def test_the_containers_become_a_cluster(containers, tmp_path):
             return process
 
         def wait_healthy(number):
-            healthy = [sys.executable, DEPLOY / "healthy.py"]
-            wait_for(lambda: run(number, *healthy).returncode == 0, f"{number} is healthy")
+            wait_for(
+                lambda: not any(run(number, *probe).returncode for probe in probes(containers)),
+                f"{number} is healthy",
+            )
 
         processes = [start(number) for number in (1, 2, 3)]
         for number in (1, 2, 3):
@@ -141,6 +171,8 @@ def test_the_containers_become_a_cluster(containers, tmp_path):
 
             token = {"KVSTORE_TOKEN": run(1, *create, "b", "--admin", **as_admin).stdout.strip()}
             run(1, *SET_ZONES.split(), **token).check_returncode()
+
+            back_up(tmp_path, inside(4), run(1, *create, "c", "--backup", **as_admin).stdout)
 
             # The volume of one node is lost.
             processes[1].terminate()
