@@ -1,11 +1,15 @@
 """The clock of waits for the disk, and the reads of the engine that it limits."""
 
+import asyncio
 from contextlib import closing
 from itertools import count
 from types import SimpleNamespace
 
+import pytest
+
+from kvstore.node.snapshots import _KeptSnapshot
 from kvstore.storage import disk_waits
-from kvstore.storage.engine import Table
+from kvstore.storage.engine import EngineError, Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.waste import Waste
 
@@ -37,6 +41,27 @@ def test_a_search_for_unused_prefixes_ends_early(tmp_path):
         engine.write(batch)
         engine.waited_us = count(step=1_000).__next__
         assert engine.unused(Table.RECORDS, prefixes, 1) == prefixes[:4]
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_other_requests_run_during_a_backups_page_of_changed_records(tmp_path, is_released):
+    keys = [b"%02d" % number for number in range(50)]
+    with closing(RocksEngine(tmp_path)) as engine:
+        batch = engine.batch()
+        batch.change(Table.RECORDS, [(key, key) for key in keys])
+        engine.write(batch)
+        kept = _KeptSnapshot(engine.cursor(Table.RECORDS), prefixes={0: b""})
+        waited_us = count(step=1_000).__next__
+        page = asyncio.create_task(kept.read_records([(0, key) for key in keys], waited_us))
+        await asyncio.sleep(0)
+        assert not page.done()
+        if is_released:
+            kept.cursor.close()
+            with pytest.raises(EngineError):
+                await page
+        else:
+            kept.cursor.seek(b"")  # another request uses the same cursor
+            assert (await page).records == keys
 
 
 def test_few_writes_wait_for_the_estimate_of_the_waste():
