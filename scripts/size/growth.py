@@ -36,6 +36,8 @@ WARM_UP_KEYS: Final = 200_000
 """This many random gets fill the block cache, if the store is large enough."""
 ROUNDS: Final = 5
 TIMEOUT_S: Final = 300
+COMMAND_ATTEMPTS: Final = 20
+UNAVAILABLE_STATUS: Final = 3
 
 
 class Remote(Embedded):
@@ -181,4 +183,9 @@ def _timed(figures: Figures, name: str) -> Iterator[None]:
 
 def _run(*words: str, url: str) -> None:
     command = [*program(), *words, "--url", url, "--timeout", f"{TIMEOUT_S}s"]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    # On a busy machine, a node that copies without a rate limit can be too slow to connect to.
+    for attempts_left in reversed(range(COMMAND_ATTEMPTS)):
+        finished = subprocess.run(command, check=False, stdout=subprocess.DEVNULL)
+        if finished.returncode != UNAVAILABLE_STATUS or not attempts_left:
+            finished.check_returncode()
+            return
