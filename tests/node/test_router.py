@@ -6,6 +6,7 @@ was refused everywhere is refused, and one that may have been given a sequence n
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -27,9 +28,11 @@ from kvstore.cluster.operations import (
     Scan,
 )
 from kvstore.cluster.replication.outputs import Redirect
+from kvstore.node.ports.request_metrics import outcome_of
 from kvstore.node.routing.admission import Admission
 from kvstore.node.routing.bulk_traffic import (
     LATE_SLICES,
+    SLICE_BYTES,
     SLICE_OPERATIONS,
     TARGET_ALONE_MS,
     TARGET_MS,
@@ -658,6 +661,54 @@ def test_a_long_read_from_the_disk_is_no_sign_of_overload(
     site.ms += 800
     site.router.answer_many([(call.ticket, DONE) for call in site.table.calls[:keys]])
     assert site.admission.admits_small(ahead=0, timeout_ms=500) is not is_overload
+
+
+def cold_site(disk_us: int = 5_000) -> Site:
+    """Return a primary on which each read takes a whole slice."""
+    site = Site()
+    site.table.leader = ME
+    site.table.scan_bytes = SLICE_BYTES
+    site.table.disk_us = disk_us
+    return site
+
+
+def pages_of(prefix: bytes, slots: Iterable[int]) -> list[Scan]:
+    return [Scan(slot, prefix, after=b"", limit=20, values=True) for slot in slots]
+
+
+@pytest.mark.parametrize(("disk_us", "finished"), [(5_000, 6), (0, 0)])
+def test_concurrent_reads_from_the_disk_finish_one_after_another(disk_us, finished) -> None:
+    """Half of the work is done. Cached reads have taken equal turns."""
+    site = cold_site(disk_us)
+    for number in range(16):
+        site.ask(*[Get(b"%d" % number)] * 100)
+    site.turn(800)
+    reads = Counter(call.operation.key for call in site.table.calls)
+    assert [*reads.values()].count(100) == finished
+    assert min(reads.values()) >= 12, "each keeps a quarter of its turns"
+
+
+def test_the_last_request_of_a_cold_scan_overtakes_older_first_ones() -> None:
+    site = cold_site()
+    for _ in range(8):
+        site.ask(*pages_of(b"first", range(8)))
+    site.ask(*pages_of(b"last", range(8, SLOTS)))
+    site.turn(11)
+    assert [call.operation.prefix for call in site.table.calls].count(b"last") == 8
+
+
+def test_a_cold_read_that_outlasts_its_attempt_continues_at_once_and_is_no_failure() -> None:
+    site = cold_site()
+    begun = site.ask(*[Get(b"k")] * 100)
+    unserved = site.ask(*[Get(b"k")] * 200)
+    site.router.answer_many([(call.ticket, DONE) for call in site.table.calls])
+    site.pass_time(1_000)
+    rest = begun.results[-1]
+    assert rest.code is Code.UNAVAILABLE
+    assert rest.retry_after_ms == 1
+    assert outcome_of(begun.results) == "ok"
+    assert outcome_of(unserved.results) == "unavailable"
+    assert not site.router.bulk_waiting
 
 
 LOCKED_KEY = Failed(Code.UNAVAILABLE, "key 'a' is locked", 100, "locked")

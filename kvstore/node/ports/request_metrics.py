@@ -26,7 +26,7 @@ from kvstore.cluster.operations import (
     Touch,
     without_ranges,
 )
-from kvstore.node.routing.pending_request import NO_ROOM
+from kvstore.node.routing.pending_request import NO_ROOM, PARTLY_READ
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -58,6 +58,8 @@ _FAILURES: Final[Mapping[Code, str]] = {
     Code.FORBIDDEN: "refused",
 }
 assert set(_FAILURES) == set(Code), "every failure of an operation is an outcome"
+_CONTINUED: Final = (NO_ROOM, PARTLY_READ)
+"""The results for the rest of a partly served read, which the client requests again."""
 
 
 def outcome_of(results: Sequence[Result]) -> str:
@@ -69,7 +71,7 @@ def outcome_of(results: Sequence[Result]) -> str:
         return _OUTCOMES.get(type(results[0]), "ok")
     if Failed not in map(type, results):
         return "ok"
-    failures = (result for result in results if type(result) is Failed and result != NO_ROOM)
+    failures = (result for result in results if type(result) is Failed and result not in _CONTINUED)
     return next((_FAILURES[failure.code] for failure in failures), "ok")
 
 

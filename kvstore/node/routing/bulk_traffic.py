@@ -5,6 +5,10 @@ large values, carried out at once, would stop everything else for a second: smal
 answers to the failure detector. So a request is cut into slices, and each event loop iteration
 carries out one slice of one request, in round-robin order.
 
+Reads that share a slow disk equally all finish late, or all time out. So after each turn of a read
+that waits for the disk, `EXTRA_SLICES` slices go to the read that has the least left to do. Age
+would not serve: a sorted page takes several requests and retries, which the node cannot relate.
+
 If the event loop lags nevertheless, the machine is short of CPU time. Then only `LATE_SLICES`
 slices are carried out per timer tick, of which there are twenty a second.
 
@@ -23,6 +27,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from kvstore.cluster.operations import READS, Scan
 from kvstore.node.routing.pending_request import LARGE_BYTES
 
 if TYPE_CHECKING:
@@ -37,6 +42,12 @@ SLICE_BYTES: Final = LARGE_BYTES
 """Limit on the bytes that one slice of a large request writes or reads (`Reads.work_bytes`).
 
 The operation that reaches the limit is the last of its slice.
+"""
+
+EXTRA_SLICES: Final = 3
+"""Slices for the shortest read after a turn that has waited for the disk.
+
+Every other request keeps a quarter of its turns, so none starves.
 """
 
 TARGET_MS: Final = 25
@@ -192,6 +203,7 @@ class BulkQueue:
         execute: Executes a request's next batch (slice); returns whether that was the last one.
         is_blocked: Returns whether a request's next operation must wait for other large writes.
         wake: Schedules a call of `advance`.
+        slot_count: The number of slots for user keys.
     """
 
     def __init__(
@@ -199,10 +211,14 @@ class BulkQueue:
         execute: Callable[[PendingRequest], bool],
         is_blocked: Callable[[PendingRequest], bool],
         wake: Callable[[], None],
+        slot_count: int,
     ) -> None:
         self._execute = execute
         self._is_blocked = is_blocked
         self._wake = wake
+        self._slot_count = slot_count
+        self._extra_slices = 0
+        """The slices that the shortest read still gets before the next turn."""
         self._has_run_slice = False
         """Whether `begin` has carried out the slice of this event loop iteration."""
         self.waiting: deque[PendingRequest] = deque()
@@ -232,6 +248,12 @@ class BulkQueue:
             self._has_run_slice = False
             self._wake()
             return False
+        if self._extra_slices and (shortest := self._shortest_read()):
+            self._extra_slices -= 1
+            self._wake()
+            if self._execute(shortest):
+                self.waiting.remove(shortest)
+            return True
         for _ in range(len(self.waiting)):
             pending = self.waiting.popleft()
             if not pending.missing:  # it has timed out, or its caller is gone
@@ -242,5 +264,23 @@ class BulkQueue:
             self._wake()
             if not self._execute(pending):
                 self.waiting.append(pending)
+            self._extra_slices = EXTRA_SLICES if pending.is_disk_bound else 0
             return True
         return False
+
+    def _shortest_read(self) -> PendingRequest | None:
+        """Return the queued read that has the least left to do, if there is any read."""
+        reads = [
+            pending
+            for pending in self.waiting
+            if pending.missing and not pending.is_large and type(pending.request.ops[0]) in READS
+        ]
+        return min(reads, key=self._seeks_left, default=None)
+
+    def _seeks_left(self, pending: PendingRequest) -> int:
+        """Estimate the keys or slots that the call behind a request still has to read."""
+        ops = pending.request.ops
+        index = pending.next - len(pending.left)
+        if type(ops[index]) is Scan:  # its call goes through the slots in ascending order
+            return self._slot_count - pending.slots[index]
+        return len(ops) - index

@@ -32,6 +32,16 @@ Such reads are not carried out: clients ask again, and a large request would oth
 data many times.
 """
 
+PARTLY_READ: Final = Failed(
+    Code.UNAVAILABLE,
+    "the time ran out after a part of the request; its primary may be busy or have a slow disk",
+    retry_after_ms=1,
+)
+"""The result of the remaining reads of a request that was reading the disk when it timed out.
+
+The request has made progress, so the client need not pause before it asks for the rest.
+"""
+
 
 class Caller(Protocol):
     """The sender of requests: a connection, or a call in this process."""

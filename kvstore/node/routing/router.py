@@ -51,6 +51,7 @@ from kvstore.node.routing.pending_request import (
     ANSWERED,
     LARGE_BYTES,
     NO_ROOM,
+    PARTLY_READ,
     PendingRequest,
 )
 from kvstore.node.routing.update_turns import UpdateTurns
@@ -141,7 +142,7 @@ class Router:
         self._frame_ids = count(1)
         self.pending: dict[PendingRequest, None] = {}
         """The unanswered requests, as an ordered set."""
-        self._bulk = BulkQueue(self._run_slice, self._is_blocked, wake)
+        self._bulk = BulkQueue(self._run_slice, self._is_blocked, wake, slot_count)
         self.bulk_waiting = self._bulk.waiting
         """Requests that `end_tick` has to continue."""
         self._window = WriteWindow(now_ms)
@@ -792,19 +793,18 @@ class Router:
         for pending in over:
             for index, result in enumerate(pending.results):
                 if result is None:
-                    op = pending.request.ops[index]
-                    number = pending.slots[index]
                     ticket = pending, index
                     self._end_large_write(ticket)
                     is_waiting = index >= pending.next or index in pending.left or ticket in waiting
                     never = is_waiting and not pending.is_started(index)
-                    cause = pending.causes.get(index) if pending.causes else None
-                    pending.put(index, self._timed_out(op, number, cause, never_started=never))
+                    pending.put(index, self._timed_out(ticket, never_started=never))
         self._finish([*over])
 
-    def _timed_out(
-        self, op: Operation, number: int, cause: Failed | None, *, never_started: bool
-    ) -> Failed:
+    def _timed_out(self, ticket: Ticket, *, never_started: bool) -> Failed:
+        pending, index = ticket
+        op = pending.request.ops[index]
+        number = pending.slots[index]
+        cause = pending.causes.get(index) if pending.causes else None
         is_read = isinstance(op, Get | Scan)
         if not is_read and not never_started:
             why = f"slot {number} did not answer in time; the write may or may not take effect"
@@ -825,6 +825,8 @@ class Router:
             why = f"slot {number} has no reachable primary with a quorum"
         elif type(op) is Get and op.turn_ms:
             why = "the time ran out while it waited for its turn at this contended key"
+        elif is_read and pending.is_disk_bound and self._table.leader_of(number) == self._me:
+            return PARTLY_READ
         else:
             why = f"slot {number} timed out; its primary may be busy or have a slow disk"
         return Failed(Code.UNAVAILABLE, why if is_read else why + _NOT_WRITTEN, retry_after_ms=100)
