@@ -387,3 +387,19 @@ def test_a_node_answers_before_the_client_gives_it_up(bench: Bench) -> None:
         assert isinstance(send.frame, Request)
         assert bench.time + send.frame.timeout_ms / 1_000 < step.deadline - 0.2
     flow.close()
+
+
+@pytest.mark.parametrize(
+    ("keys", "results", "summary"),
+    [
+        ("ab", "fail ok", "delete failed for 1 of 2 keys, the others succeeded"),
+        ("ab", "fail fail", "delete failed for 2 of 2 keys"),
+        ("aa", "fail fail", "delete failed for 1 of 1 key"),
+    ],
+)
+def test_a_partial_failure_mentions_other_keys_only_if_there_are_any(bench, keys, results, summary):
+    named = {"ok": Deleted(version=NEWER, existed=True), "fail": Failed(Code.CORRUPT, "damaged")}
+    delete = many.delete_many(bench.core, bench.time + 5, [f"{{tag}}{key}" for key in keys])
+    with pytest.raises(PartialFailure) as caught:
+        bench.run(delete, [named[name] for name in results.split()])
+    assert str(caught.value).partition(";")[0] == summary
