@@ -126,6 +126,7 @@ def _cell(runs: list[callers.Figures], name: str) -> str:
 def _compare(part: Part, sources: dict[str, Path], directory: Path) -> str:
     """Run the cases of a part, and return its table."""
     lines = []
+    figures: callers.Figures = {}
     for case in part.cases:
         results: dict[str, list[callers.Figures]] = {release: [] for release in sources}
         for _ in range(part.runs):
