@@ -96,17 +96,20 @@ def parse_url(
     settings = {"timeout": timeout, "connect_timeout": connect_timeout}
     security: dict[str, str] = {}
     for name, text in parse_qsl(query, keep_blank_values=True):
-        if name in ("certs", "tls"):
+        if name in ("certs", "tls", "cluster"):
             security[name] = text
         elif name not in settings:
-            known = ", ".join((*settings, "certs", "tls"))
+            known = ", ".join((*settings, "certs", "tls", "cluster"))
             raise BadRequest(f"{shown!r} sets {name!r}; it can set only {known}")
         elif settings[name] is None:
             settings[name] = _number(text, name)
+    if security.get("cluster") == "":  # probably from an unset variable, and it would check nothing
+        raise BadRequest(f"{shown!r} sets 'cluster' to nothing: give the name, or leave it out")
     credentials = find_credentials(
         unquote(token) if at else None,
         security.get("certs"),
         tls=security.get("tls", "").lower() in ("1", "true", "yes", "on"),
+        cluster=security.get("cluster", ""),
     )
     is_local = all(is_loopback(split_address(seed)[0]) for seed in seeds)
     if credentials.token and not credentials.uses_tls and not is_local:

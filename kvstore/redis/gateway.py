@@ -201,7 +201,7 @@ class Gateway(Generic[SessionT]):
 
     async def _open_realm(self, token: str) -> Realm:
         own = self._target.credentials
-        credentials = CallerCredentials(token, own.certs, own.tls)
+        credentials = CallerCredentials(token, own.certs, own.tls, cluster=own.cluster)
         realm = Realm(self._target._replace(credentials=credentials), self._spread)
         try:
             await realm.check()

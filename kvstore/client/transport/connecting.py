@@ -12,7 +12,7 @@ import socket
 import ssl
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.transport.names import resolve
+from kvstore.client.transport.names import may_be_several_nodes, resolve
 from kvstore.client.transport.polling import READABLE, WRITABLE
 from kvstore.client.transport.silence import UNRESPONSIVE_AFTER_S
 from kvstore.client.transport.tls_socket import secure
@@ -71,9 +71,11 @@ class Connecting:
         self._greet = greet
         self._context = context
         self._limit = monotonic() + seconds
+        self._has_several_nodes = False
         if not isinstance(address, LocalAddress):
             self._host, port = split_address(address)
             self._address_infos = resolve(self._host, port, min(seconds, UNRESPONSIVE_AFTER_S))
+            self._has_several_nodes = may_be_several_nodes(self._address_infos)
         self.greeting: Greeting
         self.greeted_at = 0.0
         self.sock: socket.socket
@@ -107,7 +109,8 @@ class Connecting:
 
     def _connect_tcp(self) -> Generator[int, None, None]:
         """Connect to the host, trying its addresses in order. Yield the poll events to wait for."""
-        while True:
+        failures: list[OSError | RefusedByNode] = []
+        while self._address_infos:
             now = monotonic()
             self.due = now + max(0.0, self._limit - now) / len(self._address_infos)
             family, kind, protocol, _, socket_address = self._address_infos.pop(0)
@@ -118,11 +121,16 @@ class Connecting:
             except OSError as error:
                 self.sock.close()
                 reraise_signal_timeout(error)
-                if not self._address_infos:
+                failures.append(error)
+            except RefusedByNode as refusal:
+                self.sock.close()
+                if refusal.greeting.is_denied or not self._has_several_nodes:
                     raise
-            except BaseException:  # a refusal, or what a signal handler raises
+                failures.append(refusal)
+            except BaseException:  # what a signal handler raises
                 self.sock.close()
                 raise
+        raise min(reversed(failures), key=_is_final)  # retrying is useful if any node may recover
 
     def _connect_unix(self, address: LocalAddress) -> Generator[int, None, None]:
         """Connect through a Unix socket, which does not block, and perform the handshake."""
@@ -150,6 +158,7 @@ class Connecting:
 
     def _greet_node(self) -> Generator[int, None, None]:
         self.greeting = self._greet(self._address)
+        self.greeting.needs_member = self._has_several_nodes
         self.greeted_at = monotonic()
         self.sock.sendall(self.greeting.first_bytes())
         while not self.greeting.welcomed:
@@ -163,6 +172,10 @@ class Connecting:
             refusal = self.greeting.feed(data)
             if refusal:
                 raise RefusedByNode(refusal, self.greeting)
+
+
+def _is_final(failure: OSError | RefusedByNode) -> bool:
+    return isinstance(failure, RefusedByNode) and failure.greeting.is_final
 
 
 def reraise_signal_timeout(error: Exception) -> None:

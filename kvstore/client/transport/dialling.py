@@ -3,6 +3,9 @@
 One name may stand for all nodes of a cluster, or IPv6 may lead nowhere. The standard library would
 spend all of the time on the first address. On an event loop the addresses are tried side by side;
 the blocking client gives each of them an equal share of the time (`transport.connecting`).
+
+A frozen or starting node still accepts TCP connections. So if the addresses may be those of
+different nodes, whole handshakes compete (`first_to_accept`), and not only TCP connections.
 """
 
 from __future__ import annotations
@@ -10,19 +13,91 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from kvstore.client.transport.names import is_numeric, resolve_async
+from kvstore.client.exchange import NotSent
+from kvstore.client.transport.names import is_numeric, may_be_several_nodes, resolve_async
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
+from kvstore.common.tasks import start_awaited
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
+
+    from kvstore.client.transport.names import AddressInfos
 
 Protocol = TypeVar("Protocol", bound=asyncio.BaseProtocol)
 
 
 NEXT_ADDRESS_S: Final = 0.25
 """Delay in seconds before the host's next address is tried in parallel (RFC 8305)."""
+
+
+class _Resolved(str):
+    """A ``name:port`` with the IP addresses to connect to. TLS still verifies the name."""
+
+    address_infos: AddressInfos
+
+
+async def nodes_behind(address: str) -> list[str]:
+    """Return a copy of ``address`` for each node behind it, which `dial_async` takes to that node.
+
+    Raises:
+        OSError: the host is unknown.
+    """
+    if isinstance(address, LocalAddress):
+        return [address]
+    host, port = split_address(address)
+    if is_numeric(host):
+        return [address]
+    found = await resolve_async(host, port)
+    groups = [[info] for info in found] if may_be_several_nodes(found) else [found]
+    nodes: list[str] = []
+    for address_infos in groups:
+        node = _Resolved(address)
+        node.address_infos = address_infos
+        nodes.append(node)
+    return nodes
+
+
+async def first_to_accept(
+    nodes: list[str], connect: Callable[[str], Awaitable[Protocol | NotSent]]
+) -> Protocol | NotSent:
+    """Connect to one of ``nodes``. Try the next as well after a failure, or `NEXT_ADDRESS_S`.
+
+    A failure is permanent only if all are, or if a node denies the client's credentials.
+    """
+    waiting = list(nodes)
+    running: set[asyncio.Task[None]] = set()
+    failures: list[NotSent] = []
+    decided: list[Protocol | NotSent] = []
+
+    async def attempt(node: str) -> None:
+        result = await connect(node)
+        if isinstance(result, NotSent) and not result.is_denied:
+            failures.append(result)
+            return
+        decided.append(result)
+        for other in running - {asyncio.current_task()}:
+            other.cancel()  # at once, or a second one could succeed in this loop iteration
+
+    try:
+        while (waiting or running) and not decided:
+            if waiting:
+                running.add(start_awaited(attempt(waiting.pop(0))))
+            wait_s = NEXT_ADDRESS_S if waiting else None
+            done, running = await asyncio.wait(
+                running, timeout=wait_s, return_when="FIRST_COMPLETED"
+            )
+            for task in done:
+                if not task.cancelled():
+                    task.result()
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+    if decided:
+        return decided[0]
+    return min(failures, key=lambda failure: (failure.permanent, not failure.of_credentials))
 
 
 async def dial_async(
@@ -42,7 +117,10 @@ async def dial_async(
     host, port = split_address(address)
     name = None if context is None else host
     if not is_numeric(host):
-        address_infos = await resolve_async(host, port)
+        if isinstance(address, _Resolved):
+            address_infos = address.address_infos
+        else:
+            address_infos = await resolve_async(host, port)
         if len(address_infos) > 1:
             from aiohappyeyeballs import start_connection  # most clients never need it
 
@@ -50,4 +128,5 @@ async def dial_async(
             return await loop.create_connection(make, sock=sock, ssl=context, server_hostname=name)
         *_, socket_address = address_infos[0]
         host = str(socket_address[0])
+        port = socket_address[1]
     return await loop.create_connection(make, host, port, ssl=context, server_hostname=name)

@@ -90,6 +90,12 @@ async def resolve_async(host: str, port: int) -> AddressInfos:
     return list(found.result())
 
 
+def may_be_several_nodes(address_infos: AddressInfos) -> bool:
+    """Whether a name has several addresses of one family, unlike one host with IPv4 and IPv6."""
+    families = {address: family for family, *_, address in address_infos}
+    return len(families) > len(set(families.values()))
+
+
 def is_numeric(host: str) -> bool:
     """Whether a host is an IP address."""
     try:
