@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 
-import click
 import pytest
 
 from kvstore.cli.serve import serve
@@ -45,8 +44,8 @@ def test_each_process_has_its_own_name_ports_and_share_of_the_budgets(tmp_path):
     for process in (first, last):
         budgets = process.cache_bytes, process.key_log_bytes, process.scrub_bytes_per_s
         assert budgets == (256 * MIB, 10 * MIB, 1)
-        flags, _, _ = serve.make_parser(click.Context(serve)).parse_args(as_flags(process))
-        given = {name: value for name, value in flags.items() if isinstance(value, str | bool)}
+        flags = serve.make_context("serve", as_flags(process)).params
+        given = {name: value for name, value in flags.items() if value}
         assert load_settings(given, {}, None) == process
 
 
