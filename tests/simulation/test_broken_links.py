@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.operations import Absent, Get
+from kvstore.cluster.replication import slow_nodes
 from kvstore.cluster.topology.changes import Replicate
 from kvstore.wire.protocol import Request
 from tests.simulation import planted_elections
@@ -106,16 +107,29 @@ def test_a_minority_keeps_its_primaries_for_a_partial_backup(silently):
     assert [*map(led_by, survivors)] == before
 
 
-def test_timers_allow_for_a_slow_disk_that_only_a_node_behind_a_broken_link_needs():
+def successor_that_needs_a_slow_disk(sync_s):
+    """Kill the primary of slot 0. Return the cluster, that successor, and the member after it."""
     cluster = with_copies(5)
     by_id = {machine.id: machine for machine in cluster.machines}
     members = cluster.machines[0].node.table.members_of(0)
-    dead, preferred, other, distant, slow = (by_id[member] for member in members)
-    set_sync_time([slow], 2)
-    cut(preferred, distant)
+    dead, successor, other, distant, slow = (by_id[member] for member in members)
+    set_sync_time([slow], sync_s)
+    cut(successor, distant)
     cluster.call(cluster.caller.client.put_many(dict.fromkeys(KEYS, 1)))
     cluster.pass_time(10)
     dead.crash(silently=False)
-    assert happens_within(cluster, 20, lambda: 0 in led_by(preferred))
-    assert not happens_within(cluster, 5, lambda: 0 not in led_by(preferred))
+    return cluster, successor, other
+
+
+def test_a_member_that_reaches_a_quorum_only_with_a_hung_disk_does_not_lead():
+    cluster, _, other = successor_that_needs_a_slow_disk(sync_s=1e6)
+    assert happens_within(cluster, 6, lambda: 0 in led_by(other))
+    assert not happens_within(cluster, 10, lambda: 0 not in led_by(other))
+
+
+def test_timers_allow_for_a_slow_disk_that_only_a_node_behind_a_broken_link_needs(monkeypatch):
+    monkeypatch.setattr(slow_nodes, "OUTLIER_SYNC_MS", 10_000)
+    cluster, successor, other = successor_that_needs_a_slow_disk(sync_s=2)
+    assert happens_within(cluster, 20, lambda: 0 in led_by(successor))
+    assert not happens_within(cluster, 5, lambda: 0 not in led_by(successor))
     assert other.node.table.commit_ms([0]) >= 2_000
