@@ -40,8 +40,6 @@ class Reason(Enum):
     """The batch was still in that backlog when its attempt timed out."""
     NODE_QUEUE = auto()
     """The node's queue of requests is full, or its wait is longer than the attempt's timeout."""
-    NO_PRIMARY = auto()
-    """The node's queue of requests that wait for a primary is full."""
     OTHER_LIMIT = auto()
     """The node has reached another limit. For example, its disk is full."""
 
@@ -54,8 +52,6 @@ def reason_of(failed: Failed) -> Reason:
     if failed.code is Code.UNKNOWN:
         return Reason.UNKNOWN
     if failed.code is Code.OVERLOADED:
-        if text.startswith("the slot has no primary now"):
-            return Reason.NO_PRIMARY
         return Reason.NODE_QUEUE if text.startswith(NODE_OVERLOADED) else Reason.OTHER_LIMIT
     if text.startswith(TOO_MANY_TRANSACTIONS):
         return Reason.BACKLOG if text == TOO_MANY_TRANSACTIONS else Reason.BACKLOG_TIMEOUT

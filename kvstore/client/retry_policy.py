@@ -3,15 +3,6 @@
 A node's error has a `Reason`, and each reason has one row in `RULES`. A request without an answer
 is always retried, at another node. All retries end at the call's deadline.
 
-An attempt is normally *short*, so that a call can fail over. At a node that lacks CPU time, short
-attempts time out and add to its load. So an attempt gets the call's whole time in these cases:
-
-    several nodes    the budget is empty
-    one node         the budget is below half, or an attempt has recently timed out
-
-The second row would be too slow for several nodes: a node that is cut off from its peers holds a
-request for its whole attempt. Probes (`transport.probes`) end a long attempt only at a silent node.
-
 There is no I/O and no clock here. `kvstore.client.retry` has the constants and the arithmetic, and
 the routing table chooses among the other nodes. The core keeps track of operation ids, and of what
 may have been written (rule 5 of `protocol.md`), so no decision here can make a result wrong.
@@ -20,7 +11,6 @@ may have been written (rule 5 of `protocol.md`), so no decision here can make a 
 from __future__ import annotations
 
 from enum import Enum, auto
-from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -29,14 +19,9 @@ from kvstore.client.exchange import NotSent, TimedOut
 from kvstore.client.reasons import Reason, reason_of
 from kvstore.client.retry import (
     ATTEMPT_S,
-    CREDIT_RESERVE_S,
-    CREDITS_FOR_FAILOVER,
-    LONG_ATTEMPTS_S,
-    PATIENCE_DOUBLINGS,
     RESERVE_S,
     RetryBudget,
     attempt_timeout_s,
-    credit_pause_s,
     retry_delay_s,
 )
 from kvstore.client.routing import NOBODY
@@ -58,8 +43,6 @@ class Retry(Enum):
     """Up to `UNKNOWN_ANSWERS_MAX` times."""
     IF_CREDIT = auto()
     """If the budget has a credit for the operation now."""
-    AWAIT_CREDIT = auto()
-    """Once the budget has a credit for the request. A queue drains, so it is worth waiting."""
 
 
 class Rule(NamedTuple):
@@ -81,8 +64,7 @@ RULES: Final = {
     Reason.UNKNOWN: Rule(Retry.A_FEW_TIMES),
     Reason.BACKLOG: Rule(Retry.ALWAYS, same_node=True, needs_time=True),
     Reason.BACKLOG_TIMEOUT: Rule(Retry.ALWAYS, needs_time=True),
-    Reason.NODE_QUEUE: Rule(Retry.AWAIT_CREDIT, same_node=True, needs_time=True),
-    Reason.NO_PRIMARY: Rule(Retry.AWAIT_CREDIT),
+    Reason.NODE_QUEUE: Rule(Retry.IF_CREDIT, same_node=True, needs_time=True),
     Reason.OTHER_LIMIT: Rule(Retry.IF_CREDIT, same_node=True),
 }
 
@@ -104,11 +86,9 @@ class RetryPolicy:
         self._budget = budget
         self._chance = chance
         self._retries_overload = retries_overload
-        self.long_attempts_until = -inf
-        """Until then, a timeout keeps the attempts at a cluster of one node long."""
 
     def should_retry(self, run: Run, failed: Failed, now: float, *, progress: bool) -> bool:
-        """Return whether to retry one operation of `run`, and pay for a `Retry.IF_CREDIT`.
+        """Return whether to retry one operation of `run`, and take its credit if it needs one.
 
         `progress` says that the same response has a result for another operation. A node splits a
         large response in that way, so the retry needs no credit.
@@ -122,12 +102,8 @@ class RetryPolicy:
                 return run.unknowns < UNKNOWN_ANSWERS_MAX
             case Retry.IF_CREDIT:
                 return self._retries_overload and (progress or self._budget.spend(now))
-            case Retry.AWAIT_CREDIT:
-                return self._retries_overload
 
-    def after_error(
-        self, run: Run, address: str, failed: Failed, now: float, *, progress: bool
-    ) -> None:
+    def after_error(self, run: Run, address: str, failed: Failed, now: float) -> None:
         """Schedule the retry of a request that the node at `address` has answered with `failed`."""
         reason = reason_of(failed)
         run.attempts += 1
@@ -136,28 +112,11 @@ class RetryPolicy:
             run.unknowns += 1
         backoff_s = retry_delay_s(run.attempts, self._chance)
         run.due = now + max(backoff_s, failed.retry_after_ms / 1_000)
-        if RULES[reason].retry is Retry.AWAIT_CREDIT and not progress:
-            keep = CREDITS_FOR_FAILOVER if run.credit_waits else 0.0
-            run.needs_credit = not self._budget.spend(now, keep)
-
-    def await_credit(self, run: Run, now: float, deadline: float) -> bool:
-        """Take a credit for a request that needs one, or postpone it. Return False to give up."""
-        last_at = deadline - CREDIT_RESERVE_S
-        if run.due > now:
-            return run.due <= last_at
-        if run.credit_waits and self._budget.spend(now, keep=CREDITS_FOR_FAILOVER):
-            run.needs_credit = False
-            return True
-        run.due = min(now + credit_pause_s(run.credit_waits, self._chance), last_at)
-        run.credit_waits += 1
-        return now < last_at
 
     def after_no_answer(self, run: Run, address: str, failure: Failure, now: float) -> None:
         """Schedule the retry of a request that has got no answer from the node at `address`."""
         if isinstance(failure, TimedOut):
             self._budget.spend(now)
-            self.long_attempts_until = now + LONG_ATTEMPTS_S
-            run.silences += 1
         run.asked = address
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self._chance)
         if isinstance(failure, NotSent) and failure.at_client_limit:
@@ -173,11 +132,9 @@ class RetryPolicy:
         """Take back one step of the backoff, because a part of the request has succeeded."""
         run.attempts = max(0, run.attempts - 1)
 
-    def has_short_attempts(self, nodes: int, now: float) -> bool:
+    def has_short_attempts(self) -> bool:
         """Whether attempts leave time for a retry. Otherwise each gets the call's whole time."""
-        if nodes == 1:
-            return now >= self.long_attempts_until and self._budget.is_half_full(now)
-        return self._budget.credits >= 1.0 or self._budget.is_half_full(now)
+        return self._budget.credits >= 1.0
 
 
 class CallTimes(msgspec.Struct):
@@ -202,16 +159,6 @@ class CallTimes(msgspec.Struct):
             attempts = max(attempts, run.attempts)
             operations += len(run.ops)
         return attempt_timeout_s(attempts, operations, self.size_bytes, self.longest_s)
-
-    def patience_s(self, runs: list[Run], attempt_s: float) -> float:
-        """Return how long a node may take to answer a probe; infinity if the attempt needs none.
-
-        It doubles with each silence, in case these very requests block the node for that long.
-        """
-        doublings = PATIENCE_DOUBLINGS + max(run.silences for run in runs)
-        operations = sum(len(run.ops) for run in runs)
-        patience_s = attempt_timeout_s(doublings, operations, self.size_bytes, longest_s=inf)
-        return patience_s if attempt_s > 2 * patience_s else inf
 
     def note_attempt(self, left: list[Run], timeout_s: float, took_s: float) -> None:
         """Record an attempt after which the requests in `left` still have to be retried."""

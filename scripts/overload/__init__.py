@@ -1,1 +1,0 @@
-"""Bursts and lasting overloads, compared with the last release: `make bench NAME=overload`."""
