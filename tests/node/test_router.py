@@ -697,6 +697,16 @@ def test_the_last_request_of_a_cold_scan_overtakes_older_first_ones() -> None:
     assert [call.operation.prefix for call in site.table.calls].count(b"last") == 8
 
 
+def test_a_small_batch_of_writes_overtakes_cold_reads() -> None:
+    site = cold_site()
+    for _ in range(16):
+        site.ask(*[Get(b"k")] * 100)
+    write = Put(b"w", RAW)
+    site.ask(write, write)
+    site.turn(4)
+    assert [call.operation for call in site.table.calls].count(write) == 2
+
+
 def test_a_cold_read_that_outlasts_its_attempt_continues_at_once_and_is_no_failure() -> None:
     site = cold_site()
     begun = site.ask(*[Get(b"k")] * 100)

@@ -6,7 +6,7 @@ answers to the failure detector. So a request is cut into slices, and each event
 carries out one slice of one request, in round-robin order.
 
 Reads that share a slow disk equally all finish late, or all time out. So after each turn of a read
-that waits for the disk, `EXTRA_SLICES` slices go to the read that has the least left to do. Age
+that waits for the disk, `EXTRA_SLICES` slices go to the request that has the least left to do. Age
 would not serve: a sorted page takes several requests and retries, which the node cannot relate.
 
 If the event loop lags nevertheless, the machine is short of CPU time. Then only `LATE_SLICES`
@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cluster.operations import READS, Scan
+from kvstore.cluster.operations import Scan
 from kvstore.node.routing.pending_request import LARGE_BYTES
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ The operation that reaches the limit is the last of its slice.
 """
 
 EXTRA_SLICES: Final = 3
-"""Slices for the shortest read after a turn that has waited for the disk.
+"""Slices for the shortest request after a turn that has waited for the disk.
 
 Every other request keeps a quarter of its turns, so none starves.
 """
@@ -218,7 +218,7 @@ class BulkQueue:
         self._wake = wake
         self._slot_count = slot_count
         self._extra_slices = 0
-        """The slices that the shortest read still gets before the next turn."""
+        """The slices that the shortest request still gets before the next turn."""
         self._has_run_slice = False
         """Whether `begin` has carried out the slice of this event loop iteration."""
         self.waiting: deque[PendingRequest] = deque()
@@ -248,7 +248,7 @@ class BulkQueue:
             self._has_run_slice = False
             self._wake()
             return False
-        if self._extra_slices and (shortest := self._shortest_read()):
+        if self._extra_slices and (shortest := self._shortest_request()):
             self._extra_slices -= 1
             self._wake()
             if self._execute(shortest):
@@ -268,17 +268,13 @@ class BulkQueue:
             return True
         return False
 
-    def _shortest_read(self) -> PendingRequest | None:
-        """Return the queued read that has the least left to do, if there is any read."""
-        reads = [
-            pending
-            for pending in self.waiting
-            if pending.missing and not pending.is_large and type(pending.request.ops[0]) in READS
-        ]
-        return min(reads, key=self._seeks_left, default=None)
+    def _shortest_request(self) -> PendingRequest | None:
+        """Return the queued request that has the least left to do, except for large writes."""
+        candidates = [each for each in self.waiting if each.missing and not each.is_large]
+        return min(candidates, key=self._work_left, default=None)
 
-    def _seeks_left(self, pending: PendingRequest) -> int:
-        """Estimate the keys or slots that the call behind a request still has to read."""
+    def _work_left(self, pending: PendingRequest) -> int:
+        """Estimate the keys or slots that the call behind a request still has to process."""
         ops = pending.request.ops
         index = pending.next - len(pending.left)
         if type(ops[index]) is Scan:  # its call goes through the slots in ascending order
