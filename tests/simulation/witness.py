@@ -242,6 +242,8 @@ def _is_durable(life: Life, said: Ack | Prepare | Promise) -> bool:
         return row is not None and row.promised >= said.ballot
     if slot.established != said.ballot or said.sequence < slot.log_begin:
         return True
+    if row is not None and row.left_at >= Position(said.ballot, said.sequence):
+        return True  # R15: the same sync has dropped that copy, and another has arrived since
     generation = slot.generation if row is None else row.generation  # a copy may replace it now
     prefix = life.store.prefix(slot.number, generation)
     return _durable(life, Table.LOG, keyspace.log_key(prefix, said.sequence)) is not None
