@@ -295,6 +295,18 @@ def test_a_token_inside_a_reset_asks_for_all_keys_again() -> None:
         assert again.behind() == {0: 5, 1: sequence, 2: 5, 3: 5}
 
 
+def test_a_token_inside_a_reset_does_not_ask_again_for_a_delivered_slot() -> None:
+    c = Cluster().begin()
+    for slot in (1, 2):
+        c.hears(NODES[slot], SlotTold(slot, WatchState.TOO_OLD, 400, 0))
+        c.pages[slot] = Page([b"k%d" % slot], [record(3)], more=False)
+    assert [c.next(1), c.next(1)] == [Reset(frozenset({1, 2})), State(b"k1", record(3))]
+    again = Cluster(resume=c.session.token())
+    with pytest.raises(Unavailable):
+        again.run(again.session.begin(again.now + 1))
+    assert again.behind() == {0: 5, 1: 400, 2: 0, 3: 5}
+
+
 def test_the_state_of_a_too_old_slot_waits_until_all_slots_answer() -> None:
     c = Cluster()
     c.hears(NODES[0], started(0, 5), started(3, 5))

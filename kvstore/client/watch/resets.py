@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.client.exchange import Broken, Exchange, TimedOut
 from kvstore.client.watch.delays import Delay, warn_of_delay
-from kvstore.client.watch.queue import Reset, State
+from kvstore.client.watch.queue import Reset, SlotProgress, State
 from kvstore.cluster.operations import Failed, Operation, Page, Scan
 from kvstore.cluster.records import record_version, unpack_version
 
@@ -140,6 +140,8 @@ class Resets:
                 self._window[slot] = outcome.keys[-1] if outcome.keys else after
             else:
                 completed[slot] = self.pending.pop(slot)
+                # A token from among the next slots' keys must not fetch this slot again.
+                queue.put(SlotProgress(slot, completed[slot]))
         if has_failed:
             self.due = now + FETCH_RETRY_S * self._core.chance.random()
         if not fetched.has_broken:
