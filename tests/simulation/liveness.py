@@ -35,7 +35,7 @@ from tests.simulation.checkers import Batch, Get, Put
 from tests.simulation.machines import PORT
 from tests.simulation.minority import Minority
 from tests.simulation.observer import Observer
-from tests.simulation.plan import rng_of
+from tests.simulation.plan import SYNCS_A_JOB, rng_of
 from tests.simulation.process_loop import Violation
 from tests.simulation.workload import REFUSALS
 
@@ -95,8 +95,12 @@ class Liveness:
         self._slots = range(world.auditor.slot_count)
         knobs = world.plan.knobs
         self._limit_s = PROGRESS_S_MAX + (knobs.slow - 1) * SUSPICION_S_MAX
-        self._limit_s += world.allowance_s
-        self._timeout_s = CALL_TIMEOUT_S + world.allowance_s / 2
+        # A transaction has up to five steps, and the attempts of each time out until their limit
+        # has grown past its fsyncs.
+        speeds = world.plan.speeds
+        allowance_s = world.allowance_s + (SYNCS_A_JOB * speeds.sync_seconds if speeds else 0)
+        self._limit_s += allowance_s
+        self._timeout_s = CALL_TIMEOUT_S + allowance_s / 2
         if knobs.crowded:
             self._limit_s += TIMEOUTS_WITHOUT_CREDIT * self._timeout_s
         self._jobs: list[Job] = []

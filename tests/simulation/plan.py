@@ -64,13 +64,9 @@ LASTING_FAULTS = (
 
 OTHER_COPIES_SHARE = 0.3
 SLOW_SHARE = 0.15
-SYNCS_A_JOB = 80
+SYNCS_A_JOB = 40
 BYTES_A_JOB = 500_000
-"""What a job may have to wait for: a contested election, a small copy, and a repeated commit.
-
-A call gets half of that time. A transaction has up to five steps, and the attempts of each time out
-until their limit has grown past its fsyncs.
-"""
+"""What a job may have to wait for: a contested election, a small copy, and a repeated commit."""
 
 LATER_SHARE = 0.15
 CROWDED_SHARE = 0.15
