@@ -220,3 +220,8 @@ def change_owner(path: Path, user: int, group: int) -> None:
     if sys.platform != "win32" and HAS_OWNERS:
         with suppress(PermissionError):
             os.chown(path, user, group)
+
+
+def is_own_group(number: int) -> bool:
+    """Return whether this is the id of the process's group. Windows has none."""
+    return sys.platform != "win32" and number == os.getegid()
