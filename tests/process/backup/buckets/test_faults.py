@@ -231,8 +231,19 @@ def test_a_hanging_credential_process_is_run_again(key_file, bucket, monkeypatch
 
 
 @pytest.mark.parametrize("has_role", [False, True])
-def test_a_credential_process_and_its_child_end_with_the_deadline(key_file, tmp_path, has_role):
+def test_a_credential_process_and_its_child_end_with_the_deadline(
+    key_file, tmp_path, monkeypatch, has_role
+):
     from kvstore.backup.folders.s3_credentials import GuardedSession
+
+    started = []
+    start = asyncio.create_subprocess_exec
+
+    async def start_and_record(*command, **options):
+        started.append(await start(*command, **options))
+        return started[-1]
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", start_and_record)
 
     def is_running(pid):
         with suppress(psutil.NoSuchProcess):
@@ -244,6 +255,7 @@ def test_a_credential_process_and_its_child_end_with_the_deadline(key_file, tmp_
         fetching.cancel()
         await asyncio.wait([fetching])
         await until(lambda: not any(map(is_running, pids.read_text().split())), "both have ended")
+        await started[0].wait()  # the event loop must reap it before it closes
 
     pids = tmp_path / "pids"
     pids.touch()
