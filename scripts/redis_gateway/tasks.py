@@ -1,6 +1,6 @@
 """Compare `kvstore redis` with Redis and with the last release: ``make bench NAME=redis``.
 
-Everything runs on this machine. First one client sends the loads of `scripts.redis_loads`. Then
+Everything runs on this machine. First one client sends the commands of `loads.py`. Then
 Celery's clients send tasks that add two numbers, and wait for all results: one client and one
 worker of four threads, then two clients and four such workers. The servers take turns, so that all
 meet the same other load:
@@ -36,8 +36,16 @@ from scripts.build_gets import compile_gets
 from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
 from scripts.common.figures import cpu_s
 from scripts.common.page import page_option, publish, table
-from scripts.redis_loads import EVENTS, fill_events, jobs, pushes, sets
-from scripts.redis_suites import PYTHON, ROOT, is_alone, pip, run_alone, running, wait_until_ready
+from scripts.redis_gateway.loads import EVENTS, fill_events, jobs, pushes, sets
+from scripts.redis_gateway.suites import (
+    PYTHON,
+    ROOT,
+    is_alone,
+    pip,
+    run_alone,
+    running,
+    wait_until_ready,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -118,7 +126,7 @@ def main(count: int, rounds: int, page: Path | None) -> None:
     if not is_alone():
         ROOT.mkdir(parents=True, exist_ok=True)
         pip("install", "celery", "packaging", "redis")  # kombu does not name packaging
-        run_alone("scripts.redis_tasks")
+        run_alone("scripts.redis_gateway.tasks")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(dir=ROOT)))
         (folder / "tasks.py").write_text(PROGRAM)

@@ -1,4 +1,4 @@
-"""Measure continuous backups, as a part of `scripts.backup`.
+"""Measure continuous backups, as a part of `scripts.speed.backup`.
 
 The cost of a point is measured with the backup's rounds in this process, so that the start of a
 command is not counted. The effect on writers is measured with the real command.

@@ -1,4 +1,4 @@
-"""Measure `kvstore history`, as a part of `scripts.backup`.
+"""Measure `kvstore history`, as a part of `scripts.speed.backup`.
 
 The folder is written without a store. Its deltas repeat after a cycle in which each key changes
 twice, so that few records are encoded. A day is a whole number of cycles, so all daily bases can
@@ -26,7 +26,7 @@ from kvstore.backup.formats.pieces import PieceWriter
 from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import VERSION_BYTES, encode_record
-from scripts.backup_points import CHAIN_CHANGES, EVERY_S, new_value
+from scripts.speed.backup.points import CHAIN_CHANGES, EVERY_S, new_value
 
 if TYPE_CHECKING:
     from pathlib import Path

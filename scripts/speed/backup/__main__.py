@@ -5,7 +5,7 @@ then beside a backup. The restore goes into a new cluster, after the first one w
 disk needs room for three copies of the data and two of the backup.
 
 Then one large slot is measured on a single node, for the memory of each command. The last parts are
-continuous backups (`scripts.backup_points`) and their history (`scripts.backup_history`).
+continuous backups (`points.py`) and their history (`history.py`).
 """
 
 from __future__ import annotations
@@ -23,8 +23,13 @@ from typing import TYPE_CHECKING, Final
 import click
 
 import kvstore
-from scripts.backup_history import KEYS, PREFIX, PREFIX_KEYS, GeneratedFolder
-from scripts.backup_points import (
+from scripts.common.cluster import new_cluster, running
+from scripts.common.figures import MIB
+from scripts.common.page import page_option, publish, table
+from scripts.common.runner import dir_option, measuring
+from scripts.faults.load import Load
+from scripts.speed.backup.history import KEYS, PREFIX, PREFIX_KEYS, GeneratedFolder
+from scripts.speed.backup.points import (
     CHAIN_CHANGES,
     CHANGED_KEYS,
     EVERY_S,
@@ -34,11 +39,6 @@ from scripts.backup_points import (
     extend_chain,
     longest_loss_s,
 )
-from scripts.common.cluster import new_cluster, running
-from scripts.common.figures import MIB
-from scripts.common.page import page_option, publish, table
-from scripts.common.runner import dir_option, measuring
-from scripts.faults.load import Load
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,8 +6,8 @@ databases. They expect a server at the usual ports, so everything runs in a netw
 own: no other server can be reached from there. This needs Linux.
 
 Redis's own suite runs as well if the source of Redis 7.0.15 is unpacked in
-``var/redis-suites/redis-7.0.15`` and there is a ``tclsh``: ``python -m scripts.redis_suites units``
-runs only that, and ``python -m scripts.redis_suites type/list scan`` only some parts of it.
+``var/redis-suites/redis-7.0.15`` and there is a ``tclsh``. ``make test-redis ARGS=units`` runs
+only that, and ``ARGS='type/list scan'`` only some parts of it.
 """
 
 from __future__ import annotations
@@ -287,4 +287,4 @@ if __name__ == "__main__":
         if suites := _chosen():
             pip("install", *TOOLS, *[one.package for one in suites])
             _unpack()
-        run_alone("scripts.redis_suites")
+        run_alone("scripts.redis_gateway.suites")

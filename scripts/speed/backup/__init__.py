@@ -1,0 +1,1 @@
+"""How fast backups and restores are: `make bench NAME=backup`."""
