@@ -186,6 +186,7 @@ class PartialFailure(KVError):
     Attributes:
         errors: The failed keys, each with its error.
         results: What `get_many` found, as it would have returned it; empty for other calls.
+        all_failed: True if the call was given its keys, and each of them has failed.
     """
 
     def __init__(
@@ -193,8 +194,11 @@ class PartialFailure(KVError):
         message: str,
         errors: Mapping[str | bytes, KVError],
         results: Mapping[Any, Any] | None = None,
+        *,
+        all_failed: bool = False,
     ) -> None:
         super().__init__(message)
+        self.all_failed = all_failed
         self.errors: dict[str | bytes, KVError] = dict(errors)
         self.results: dict[Any, Any] = dict(results or {})
 

@@ -403,3 +403,4 @@ def test_a_partial_failure_mentions_other_keys_only_if_there_are_any(bench, keys
     with pytest.raises(PartialFailure) as caught:
         bench.run(delete, [named[name] for name in results.split()])
     assert str(caught.value).partition(";")[0] == summary
+    assert caught.value.all_failed == ("ok" not in results)
