@@ -3,6 +3,10 @@
 A node's error has a `Reason`, and each reason has one row in `RULES`. A request without an answer
 is always retried, at another node. All retries end at the call's deadline.
 
+Attempts are *short*, so that a call can fail over: `ATTEMPT_S` at first, and then twice as long
+each time. Once they have grown, probes detect a silent node (`transport.probes`). While the budget
+is exhausted, an attempt gets the call's whole time instead, because retries would add to the load.
+
 There is no I/O and no clock here. `kvstore.client.retry` has the constants and the arithmetic, and
 the routing table chooses among the other nodes. The core keeps track of operation ids, and of what
 may have been written (rule 5 of `protocol.md`), so no decision here can make a result wrong.
@@ -11,6 +15,7 @@ may have been written (rule 5 of `protocol.md`), so no decision here can make a 
 from __future__ import annotations
 
 from enum import Enum, auto
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -19,19 +24,21 @@ from kvstore.client.exchange import NotSent, TimedOut
 from kvstore.client.reasons import Reason, reason_of
 from kvstore.client.retry import (
     ATTEMPT_S,
+    PATIENCE_DOUBLINGS,
     RESERVE_S,
     RetryBudget,
     attempt_timeout_s,
     retry_delay_s,
 )
 from kvstore.client.routing import NOBODY
+from kvstore.cluster.operations import Failed
 
 if TYPE_CHECKING:
     from random import Random
 
     from kvstore.client.exchange import Failure
     from kvstore.client.runs import Run
-    from kvstore.cluster.operations import Failed
+    from kvstore.cluster.operations import Result
 
 
 class Retry(Enum):
@@ -41,8 +48,10 @@ class Retry(Enum):
     ALWAYS = auto()
     A_FEW_TIMES = auto()
     """Up to `UNKNOWN_ANSWERS_MAX` times."""
-    IF_CREDIT = auto()
-    """If the budget has a credit for the operation now."""
+    CREDIT_PER_REQUEST = auto()
+    """If the budget has one credit for all such operations of the request."""
+    CREDIT_PER_OPERATION = auto()
+    """If the budget has a credit for this operation. So most of a large batch fails at once."""
 
 
 class Rule(NamedTuple):
@@ -64,8 +73,8 @@ RULES: Final = {
     Reason.UNKNOWN: Rule(Retry.A_FEW_TIMES),
     Reason.BACKLOG: Rule(Retry.ALWAYS, same_node=True, needs_time=True),
     Reason.BACKLOG_TIMEOUT: Rule(Retry.ALWAYS, needs_time=True),
-    Reason.NODE_QUEUE: Rule(Retry.IF_CREDIT, same_node=True, needs_time=True),
-    Reason.OTHER_LIMIT: Rule(Retry.IF_CREDIT, same_node=True),
+    Reason.NODE_QUEUE: Rule(Retry.CREDIT_PER_REQUEST, same_node=True, needs_time=True),
+    Reason.OTHER_LIMIT: Rule(Retry.CREDIT_PER_OPERATION, same_node=True),
 }
 
 UNKNOWN_ANSWERS_MAX: Final = 4
@@ -87,21 +96,37 @@ class RetryPolicy:
         self._chance = chance
         self._retries_overload = retries_overload
 
-    def should_retry(self, run: Run, failed: Failed, now: float, *, progress: bool) -> bool:
-        """Return whether to retry one operation of `run`, and take its credit if it needs one.
+    def to_retry(
+        self, run: Run, results: list[Result], now: float, *, progress: bool
+    ) -> dict[int, Failed]:
+        """Return the errors among `results` that get a retry, by index, and take their credits.
 
         `progress` says that the same response has a result for another operation. A node splits a
         large response in that way, so the retry needs no credit.
         """
-        match RULES[reason_of(failed)].retry:
-            case Retry.NEVER:
-                return False
-            case Retry.ALWAYS:
-                return True
-            case Retry.A_FEW_TIMES:
-                return run.unknowns < UNKNOWN_ANSWERS_MAX
-            case Retry.IF_CREDIT:
-                return self._retries_overload and (progress or self._budget.spend(now))
+        again = {}
+        request_has_credit = False
+        for offset, result in enumerate(results):
+            if type(result) is not Failed:
+                continue
+            match RULES[reason_of(result)].retry:
+                case Retry.NEVER:
+                    is_retried = False
+                case Retry.ALWAYS:
+                    is_retried = True
+                case Retry.A_FEW_TIMES:
+                    is_retried = run.unknowns < UNKNOWN_ANSWERS_MAX
+                case Retry.CREDIT_PER_REQUEST:
+                    is_retried = request_has_credit or self._take_credit(now, is_free=progress)
+                    request_has_credit = is_retried
+                case Retry.CREDIT_PER_OPERATION:
+                    is_retried = self._take_credit(now, is_free=progress)
+            if is_retried:
+                again[offset] = result
+        return again
+
+    def _take_credit(self, now: float, *, is_free: bool) -> bool:
+        return self._retries_overload and (is_free or self._budget.spend(now))
 
     def after_error(self, run: Run, address: str, failed: Failed, now: float) -> None:
         """Schedule the retry of a request that the node at `address` has answered with `failed`."""
@@ -117,6 +142,8 @@ class RetryPolicy:
         """Schedule the retry of a request that has got no answer from the node at `address`."""
         if isinstance(failure, TimedOut):
             self._budget.spend(now)
+            if failure.after_probe:
+                run.silences += 1
         run.asked = address
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self._chance)
         if isinstance(failure, NotSent) and failure.at_client_limit:
@@ -132,9 +159,9 @@ class RetryPolicy:
         """Take back one step of the backoff, because a part of the request has succeeded."""
         run.attempts = max(0, run.attempts - 1)
 
-    def has_short_attempts(self) -> bool:
+    def has_short_attempts(self, now: float) -> bool:
         """Whether attempts leave time for a retry. Otherwise each gets the call's whole time."""
-        return self._budget.credits >= 1.0
+        return not self._budget.is_exhausted(now)
 
 
 class CallTimes(msgspec.Struct):
@@ -159,6 +186,16 @@ class CallTimes(msgspec.Struct):
             attempts = max(attempts, run.attempts)
             operations += len(run.ops)
         return attempt_timeout_s(attempts, operations, self.size_bytes, self.longest_s)
+
+    def patience_s(self, runs: list[Run], attempt_s: float) -> float:
+        """Return how long a node may take to answer a probe; infinity if the attempt needs none.
+
+        It doubles with each silence, in case these very requests block the node for that long.
+        """
+        doublings = PATIENCE_DOUBLINGS + max(run.silences for run in runs)
+        operations = sum(len(run.ops) for run in runs)
+        patience_s = attempt_timeout_s(doublings, operations, self.size_bytes, longest_s=inf)
+        return patience_s if attempt_s > 2 * patience_s else inf
 
     def note_attempt(self, left: list[Run], timeout_s: float, took_s: float) -> None:
         """Record an attempt after which the requests in `left` still have to be retried."""

@@ -49,6 +49,7 @@ class Run:
         ambiguous: Whether an earlier attempt has ended with an unknown outcome, as after a timeout.
         attempts: The number of attempts so far.
         unknowns: How many attempts a node answered with "outcome unknown".
+        silences: How many attempts have ended because a node did not answer a probe.
         due: When to send the next attempt, on the client's clock.
         node_until: When the server-side timeout of the last attempt expires, on the client's clock.
         asked: The address of the node at which the last attempt failed.
@@ -69,6 +70,7 @@ class Run:
     ambiguous: bool = False
     attempts: int = 0
     unknowns: int = 0
+    silences: int = 0
     due: float = 0.0
     node_until: float = 0.0
     asked: str = NOBODY
@@ -94,6 +96,7 @@ class Run:
             ambiguous=self.ambiguous,
             attempts=self.attempts,
             unknowns=self.unknowns,
+            silences=self.silences,
             node_until=self.node_until,
             asked=self.asked,
             why=self.why,

@@ -1,0 +1,86 @@
+"""What a retry costs, and what a client does when its budget is empty."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from kvstore.client import many
+from kvstore.client.exchange import Broken
+from kvstore.cluster.operations import NODE_OVERLOADED, Code, Deleted, Done, Failed
+from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure
+from tests.simulation import planted_retries
+from tests.support.client_bench import NEWER, Bench
+
+QUEUE_FULL = Failed(Code.OVERLOADED, NODE_OVERLOADED, 50)
+DISK_FULL = Failed(Code.OVERLOADED, "the disk of this node has no room for it", 200)
+KEYS = [f"{{tag}}{number}" for number in range(500)]
+
+
+def bench_with(budget):
+    bench = Bench()
+    bench.core._budget.credits = budget
+    return bench
+
+
+def error_of_put(bench, *script):
+    """Return the type of the error. Further attempts would get the last reply again."""
+    with pytest.raises(KVError) as caught:
+        bench.put(*script, *[script[-1]] * 100)
+    return caught.type
+
+
+def attempt_ms(bench):
+    bench.put(Done(NEWER))
+    return bench.requests()[-1].timeout_ms
+
+
+def test_without_a_credit_a_refusal_is_final():
+    bench = bench_with(0)
+    assert error_of_put(bench, QUEUE_FULL) is Overloaded
+    assert bench.pauses == []
+
+
+def test_an_outcome_stays_unknown_after_refusals():
+    assert error_of_put(bench_with(2), Broken("reset"), QUEUE_FULL) is OutcomeUnknown
+
+
+def test_a_full_queue_costs_one_credit_for_all_keys_of_a_request():
+    bench = bench_with(1)
+    delete = many.delete_many(bench.core, bench.time + 5, KEYS)
+    assert bench.run(delete, [QUEUE_FULL] * 500, [Deleted(version=NEWER, existed=True)] * 500)
+
+
+def test_a_full_disk_costs_a_credit_for_each_key():
+    bench = bench_with(1)
+    delete = many.delete_many(bench.core, bench.time + 1, KEYS)
+    with suppress(PartialFailure):
+        bench.run(delete, [DISK_FULL] * 500, *[DISK_FULL] * 100)
+    assert [len(request.ops) for request in bench.requests()[:2]] == [500, 1]
+
+
+def test_one_credit_keeps_attempts_short():
+    assert attempt_ms(bench_with(1)) == 500
+    assert attempt_ms(bench_with(0)) == 4_750
+
+
+def test_an_idle_client_returns_to_short_attempts():
+    bench = bench_with(0)
+    bench.time += 10
+    assert attempt_ms(bench) == 500
+
+
+@pytest.mark.parametrize(
+    ("plant", "test"),
+    [
+        ("full_disk_costs_one_credit", test_a_full_disk_costs_a_credit_for_each_key),
+        ("idle_client_keeps_long_attempts", test_an_idle_client_returns_to_short_attempts),
+        ("sent_without_credit", test_without_a_credit_a_refusal_is_final),
+        ("refusal_clears_ambiguous", test_an_outcome_stays_unknown_after_refusals),
+    ],
+)
+def test_a_planted_bug_is_found(monkeypatch, plant, test):
+    getattr(planted_retries, plant)(monkeypatch)
+    with pytest.raises(AssertionError):
+        test()

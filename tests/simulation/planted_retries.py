@@ -1,0 +1,46 @@
+"""Bugs in retries and admission, which `test_bursts` and `test_retry_credits` find."""
+
+from __future__ import annotations
+
+from math import inf
+
+from kvstore.client import retry
+from kvstore.client.reasons import Reason
+from kvstore.client.retry_policy import RULES, CallTimes, Retry, RetryPolicy, Rule
+from kvstore.node.node import Node
+
+
+def fsyncs_count_as_queueing(patch):
+    patch.setattr(Node, "_commit_ms", lambda _: 0)
+
+
+def no_probes(patch):
+    patch.setattr(CallTimes, "patience_s", lambda *_: inf)
+
+
+def full_disk_costs_one_credit(patch):
+    patch.setitem(RULES, Reason.OTHER_LIMIT, Rule(Retry.CREDIT_PER_REQUEST, same_node=True))
+
+
+def idle_client_keeps_long_attempts(patch):
+    patch.setattr(retry, "OVERLOAD_MEMORY_S", inf)
+
+
+def whole_time_below_half(patch):
+    patch.setattr(
+        retry.RetryBudget, "is_exhausted", lambda budget, _: budget.credits < retry.CREDITS_MAX / 2
+    )
+
+
+def sent_without_credit(patch):
+    patch.setattr(retry.RetryBudget, "spend", lambda *_: True)
+
+
+def refusal_clears_ambiguous(patch):
+    after_error = RetryPolicy.after_error
+
+    def bad(policy, run, *arguments):
+        after_error(policy, run, *arguments)
+        run.ambiguous = run.reason is Reason.UNKNOWN
+
+    patch.setattr(RetryPolicy, "after_error", bad)
