@@ -36,6 +36,8 @@ class Cluster(NamedTuple):
     name: str
     port: int
     has_tls: bool = False
+    requests_max: int | None = None
+    """A lower limit on each node's requests in progress."""
 
     @property
     def addresses(self):
@@ -54,6 +56,8 @@ SAMPLE = Cluster("sample", 7404)
 """For rows that read much. It has only the sample data, so each of them reads the same amount."""
 GROWING = Cluster("growing", 7405)
 """For changes of membership, which would disturb the other rows."""
+CROWDED = Cluster("crowded", 7406, requests_max=16)
+"""Its nodes can be overloaded without taking the CPU from the other rows."""
 
 
 class Site:
@@ -107,7 +111,11 @@ class Site:
         words += f" --durability {self.durability}"
         if cluster.has_tls:
             words += f" --certs {self.certs}/node"
-        start_service(machine, self.logs / f"{cluster.name}-{name}.log", words)
+        with pytest.MonkeyPatch.context() as patch:  # the node is a fork of this process
+            if cluster.requests_max:
+                for limit in ("REQUESTS_MIN", "REQUESTS_DEFAULT", "REQUESTS_MAX"):
+                    patch.setattr(f"kvstore.node.routing.admission.{limit}", cluster.requests_max)
+            start_service(machine, self.logs / f"{cluster.name}-{name}.log", words)
 
     def start_local_node(self, name, port):
         """Start a cluster of one node on 127.0.0.1. Return its URL when it serves."""
