@@ -39,9 +39,13 @@ class Terminal:
     Args:
         folder: Its working directory.
         words: What to type in place of the page's examples, such as addresses and folders.
+        wait_s: How long to repeat a command "until it says" something.
     """
 
-    def __init__(self, folder: Path, words: dict[str, object] | None = None) -> None:
+    def __init__(
+        self, folder: Path, words: dict[str, object] | None = None, wait_s: float = WAIT_S
+    ) -> None:
+        self._wait_s = wait_s
         self.folder = folder
         self.words = words or {}
         self.variables = {
@@ -56,7 +60,7 @@ class Terminal:
             examples = "|".join(map(re.escape, words))
             text = re.sub(examples, lambda found: str(words[found[0]]), text)
         wanted = re.search(r'# until it says "(.*)"', text)
-        deadline = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + self._wait_s
         while True:
             done = self._run(text)
             said = SLOW_DISKS.sub("no problems\n", done.stdout.partition("\0")[0]) + done.stderr
@@ -71,7 +75,7 @@ class Terminal:
             self.paste(line)
         return printed
 
-    def _run(self, text: str) -> subprocess.CompletedProcess[str]:
+    def _run(self, text: str, timeout_s: float | None = None) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             ["bash", "-euo", "pipefail", "-c", f"{text}\nprintf '\\0'; env -0"],
             cwd=self.folder,
@@ -79,6 +83,7 @@ class Terminal:
             capture_output=True,
             text=True,
             check=False,
+            timeout=timeout_s,
         )
 
     @contextmanager
