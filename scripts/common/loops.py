@@ -118,10 +118,12 @@ def _run(phase: Coroutine[Any, Any, Timing], seconds: float) -> Timing:
     Raises:
         TimeoutError: The client of a store hangs.
     """
+    loop = _runner().get_loop()
+    earlier = asyncio.all_tasks(loop)  # of clients that stay connected between phases
     try:
         return run_async(phase, seconds + HANG_S)
     finally:
-        if left := asyncio.all_tasks(_runner().get_loop()):
+        if left := asyncio.all_tasks(loop) - earlier:
             for task in left:
                 task.cancel()
             run_async(asyncio.wait(left))
