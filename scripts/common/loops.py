@@ -135,7 +135,7 @@ async def _closed(call: Call, seconds: float, tasks: int) -> Timing:
 
     async def work(end: float) -> None:
         now = clock()
-        while now < end:
+        while now < end or not latencies_s:  # a pause of this process may outlast a short phase
             before = now
             await call()
             now = clock()
