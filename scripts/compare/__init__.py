@@ -1,1 +1,1 @@
-"""ringkv side by side with Redis Cluster, etcd and memcached."""
+"""ringkv side by side with PostgreSQL, MongoDB, Redis Cluster, etcd and memcached."""

@@ -3,42 +3,47 @@
 This script starts every store on free ports of the loopback interface, with its data in a temporary
 directory, and stops it again, also when the script itself is stopped. If a store is not installed,
 the report names the command that installs it, and the other stores are compared.
+
+The pages are written after each part. An error is noted on its page, and the run continues.
 """
 
 from __future__ import annotations
 
 import shutil
 import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-from rich.console import Console
 
 from scripts.common.loops import WRK_MISSING
 from scripts.common.machine import examine
 from scripts.common.runner import dir_option, measuring
-from scripts.compare import plots
+from scripts.compare import plots, results
 from scripts.compare.bulk import run_bulk
-from scripts.compare.cases import CASES, MAIN, SIZES, YCSB
+from scripts.compare.cases import CASES, TABLES
 from scripts.compare.etcd import Etcd
 from scripts.compare.faults import measure_faults
 from scripts.compare.large import measure
 from scripts.compare.memcached import Memcached
+from scripts.compare.mongodb import MongoDB
 from scripts.compare.postgres import Postgres
+from scripts.compare.processes import new_folder
 from scripts.compare.ratios import OURS_ONE_SLOT
 from scripts.compare.redis_cluster import RedisCluster
-from scripts.compare.report import Comparison, page
+from scripts.compare.report import page
+from scripts.compare.results import Comparison
 from scripts.compare.ringkv import RingKV
-from scripts.compare.rounds import run_rounds
+from scripts.compare.rounds import Rounds, noting
 from scripts.compare.store import Missing
 from scripts.compare.summary import COMPARISON, FAULTS, PAGES, write_summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from scripts.compare.bulk import BulkRow
     from scripts.compare.cases import Case
     from scripts.compare.store import BulkStore, Store
 
@@ -46,6 +51,7 @@ STORES: Final[dict[str, Callable[[Path], Store]]] = {
     "ringkv": RingKV,
     OURS_ONE_SLOT: partial(RingKV, one_slot=True),
     "postgres": Postgres,
+    "mongodb": MongoDB,
     "redis": RedisCluster,
     "etcd": Etcd,
     "memcached": Memcached,
@@ -56,6 +62,8 @@ BULK_STORES: Final[dict[str, Callable[[Path], BulkStore]]] = {
 }
 PARTS: Final = ("main", "ycsb", "sizes", "bulk", "large", "faults")
 LARGE_MIB: Final = 1_024
+PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
+"""The tables of ycsb and sizes have only rates, which need less time than CPU times and a P99."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -63,8 +71,7 @@ LARGE_MIB: Final = 1_024
 @click.option(
     "--seconds",
     type=click.FloatRange(min=0, min_open=True),
-    default=0.5,
-    show_default=True,
+    show_default="0.5, but 0.25 for ycsb and sizes",
     help="Length of a phase. wrk rounds it up to whole seconds.",
 )
 @click.option(
@@ -116,125 +123,163 @@ LARGE_MIB: Final = 1_024
 @click.option(
     "--fault-runs",
     type=click.IntRange(1),
-    default=3,
-    show_default=True,
+    show_default="3 for kill -9, otherwise 1",
     help="How often each fault hits each store.",
+)
+@click.option(
+    "--keep",
+    is_flag=True,
+    help="Keep the last run's results of the other parts, to repeat a part that failed.",
 )
 @dir_option
 def compare(
     rounds: int,
-    seconds: float,
+    seconds: float | None,
     parts: tuple[str, ...],
     names: tuple[str, ...],
     store_names: tuple[str, ...],
     keys: int,
     bulk_keys: int,
     out: Path,
-    fault_runs: int,
+    fault_runs: int | None,
+    keep: bool,
     parent: Path | None,
 ) -> None:
-    """Compare ringkv with PostgreSQL, Redis Cluster, etcd and memcached on this machine."""
-    console = Console(stderr=True)
-    begun = time.monotonic()
+    """Compare ringkv with PostgreSQL, MongoDB, Redis Cluster, etcd and memcached."""
     chosen = [part for part in PARTS if part in parts or not (parts or names)]
+    if store_names:
+        chosen = [part for part in chosen if part not in ("large", "faults")]
     cases = choose_cases(chosen, names)
-    wanted = [name for name in STORES if not store_names or name in store_names]
+    out.mkdir(parents=True, exist_ok=True)
     with measuring(parent) as directory:
-        found = Comparison(
-            examine(directory), f"{rounds} rounds, {seconds:g} s per phase, {keys:,} keys"
-        )
+        found = results.load(out) if keep else Comparison(examine(directory))
+        found.notes.clear()
         if shutil.which("wrk") is None and any(case.needs_wrk for case in cases):
             found.notes.append(WRK_MISSING)
             cases = [case for case in cases if not case.needs_wrk]
-        with console.status("examining the machine") as status:
-            stores = make_stores(wanted, directory, found)
-            if cases and stores:
-                samples, problems = run_rounds(stores, cases, keys, rounds, seconds, status.update)
-                found.samples += samples
-                found.notes += problems
-            if "bulk" in chosen:
-                found.bulk += many_keys(
-                    [store.name for store in stores if store.name in BULK_STORES],
-                    *(directory, bulk_keys, seconds, found.notes, status.update),
-                )
-            if "large" in chosen and not store_names:
-                status.update("one large value")
-                (place := directory / "large").mkdir()
-                found.large += measure(place, LARGE_MIB)
-        out.mkdir(parents=True, exist_ok=True)
-        if cases or chosen != ["faults"]:
-            found.settings += f"; {(time.monotonic() - begun) / 60:.0f} minutes in all"
-            write(found, out)
-        if "faults" in chosen and not store_names:
-            with console.status("faults") as status:
-                text = measure_faults(directory, found.machine, fault_runs, status.update)
-            (out / FAULTS).write_text(text)
-            click.echo(text)
+        wanted = [name for name in STORES if not store_names or name in store_names]
+        run = Run(directory, out, found, installed_stores(wanted, directory, found), seconds)
+        for part, of_table in TABLES.items():
+            if its_cases := [case for case in of_table if case in cases]:
+                run.part(part, partial(run.table, part, its_cases, keys, rounds))
+        if "bulk" in chosen:
+            run.part("bulk", partial(run.bulk, bulk_keys))
+        if "large" in chosen:
+            run.part("large", run.large)
+        if "faults" in chosen:
+            run.faults(fault_runs)
     if out.resolve() == PAGES.resolve():
         write_summary()
+    for file in sorted(run.pages):
+        click.echo(file.read_text())
+        say(f"written to {file}")
+    if failed := [part for part, errors in found.errors.items() if errors]:
+        options = " ".join(f"--part {part}" for part in failed)
+        raise click.ClickException(f"The pages list errors. Repeat with: --keep {options}")
+
+
+def say(text: str) -> None:
+    """Print a line of progress."""
+    click.echo(f"{time.strftime('%X')} {text}", err=True)
 
 
 def choose_cases(parts: list[str], names: tuple[str, ...]) -> list[Case]:
     """Return the cases of these parts, and the cases with these names."""
-    by_part = {"main": MAIN, "ycsb": YCSB, "sizes": SIZES}
-    of_parts = [case for part in parts for case in by_part.get(part, [])]
+    of_parts = [case for part in parts for case in TABLES.get(part, [])]
     return [case for case in CASES.values() if case in of_parts or case.name in names]
 
 
-def make_stores(wanted: list[str], directory: Path, found: Comparison) -> list[Store]:
-    """Prepare the stores that are installed, and note the others."""
-    stores = []
+def installed_stores(wanted: list[str], directory: Path, found: Comparison) -> list[str]:
+    """Return the names of the stores that are installed, and describe all in the results."""
+    installed = []
     for name in wanted:
-        place = directory / name
-        place.mkdir()
-        try:
-            store = STORES[name](place)
-        except Missing as missing:
-            found.notes.append(f"{name}: not compared. {missing}")
-            continue
-        stores.append(store)
-        if store.version not in found.versions:
-            found.versions.append(store.version)
-        found.entrants += store.entrants
-    return stores
+        with noting(found.notes, f"{name}, not compared"), new_folder(directory) as folder:
+            try:
+                store = STORES[name](folder)
+            except Missing as missing:
+                found.notes.append(f"{name}: not compared. {missing}")
+                continue
+            found.versions[name] = store.version
+            found.promises |= {one.name: (one.promise, one.client) for one in store.entrants}
+            installed.append(name)
+    for note in found.notes:
+        say(note)
+    return installed
 
 
-def many_keys(
-    names: list[str],
-    directory: Path,
-    keys: int,
-    seconds: float,
-    notes: list[str],
-    say: Callable[[str], None],
-) -> list[BulkRow]:
-    """Run the part bulk, and note what goes wrong."""
-    rows = []
-    for name in names:
-        place = directory / f"bulk-{name}"
-        place.mkdir()
-        try:
-            rows.append(run_bulk(BULK_STORES[name](place), keys, seconds, say))
-        except Exception as error:
-            notes.append(f"{name}, very many keys: {error!r}")
-        finally:
-            shutil.rmtree(place)  # may have gigabytes
-    return rows
+@dataclass
+class Run:
+    """Measures the parts, each with new stores. A part replaces its earlier results."""
 
+    directory: Path
+    out: Path
+    found: Comparison
+    stores: list[str]
+    seconds: float | None
+    pages: set[Path] = field(default_factory=set)
+    """The pages written so far."""
 
-def write(found: Comparison, out: Path) -> None:
-    """Print the page, and write it with its plots."""
-    files = []
-    try:
-        for stem, cases in (("main", MAIN), ("sizes", SIZES)):
-            if any(sample.case in {case.name for case in cases} for sample in found.samples):
-                of_part = [s for s in found.samples if CASES[s.case] in cases]
-                files += plots.draw(of_part, cases, out, stem)
-    except ImportError:
-        found.notes.append(plots.MISSING)
-    text = page(found, files)
-    (out / COMPARISON).write_text(text)
-    click.echo(text)
-    click.echo(f"written to {out / COMPARISON}", err=True)
+    def part(self, name: str, work: Callable[[list[str]], None]) -> None:
+        """Run ``work``, which takes a list for its errors, and write all results so far."""
+        say(f"part {name}")
+        errors = self.found.errors[name] = []
+        with noting(errors, name):
+            work(errors)
+        results.save(self.found, self.out)
+        files = []
+        with noting(errors, "plots"):
+            files = self._draw()
+        self._write(COMPARISON, page(self.found, files))
+
+    def table(
+        self, name: str, cases: list[Case], keys: int, rounds: int, errors: list[str]
+    ) -> None:
+        """Measure the cases of one table."""
+        found = self.found
+        seconds = self.seconds or PHASE_S[name]
+        found.settings[name] = f"{rounds} rounds, {seconds:g} s per phase, {keys:,} keys"
+        found.samples = [one for one in found.samples if CASES[one.case] not in TABLES[name]]
+        with ExitStack() as folders:
+            stores = [
+                STORES[store](folders.enter_context(new_folder(self.directory)))
+                for store in self.stores
+            ]
+            table = Rounds(cases, keys=keys, rounds=rounds, seconds=seconds, errors=errors)
+            found.samples += table.run(stores, say)
+
+    def bulk(self, keys: int, errors: list[str]) -> None:
+        """Measure very many keys."""
+        seconds = self.seconds or PHASE_S["bulk"]
+        self.found.bulk.clear()
+        for name, make in BULK_STORES.items():
+            if name in self.stores:
+                with (
+                    noting(errors, f"{name}, very many keys"),
+                    new_folder(self.directory) as folder,
+                ):
+                    self.found.bulk.append(run_bulk(make(folder), keys, seconds, say))
+
+    def large(self, _: list[str]) -> None:
+        """Measure one large value."""
+        self.found.large.clear()
+        with new_folder(self.directory) as folder:
+            self.found.large += measure(folder, LARGE_MIB)
+
+    def faults(self, runs: int | None) -> None:
+        """Measure the faults, which have a page of their own."""
+        errors = self.found.errors["faults"] = []
+        self._write(FAULTS, measure_faults(self.directory, self.found.machine, runs, errors, say))
+
+    def _draw(self) -> list[str]:
+        files = []
+        for name in ("main", "sizes"):
+            if samples := [one for one in self.found.samples if CASES[one.case] in TABLES[name]]:
+                files += plots.draw(samples, TABLES[name], self.out, name)
+        return files
+
+    def _write(self, name: str, text: str) -> None:
+        (self.out / name).write_text(text)
+        self.pages.add(self.out / name)
 
 
 if __name__ == "__main__":

@@ -7,15 +7,15 @@ one of the two, and those of YCSB both. Every store gets the same keys and value
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
-from scripts.common.loops import TASKS
-from scripts.compare.bookings import BOOKING_TASKS
+from scripts.common.loops import TASKS, PhaseFailed
+from scripts.compare.bookings import BOOKING_TASKS, SEATS
 from scripts.compare.store import Load
-from scripts.compare.transfers import TRANSFER_TASKS
+from scripts.compare.transfers import ACCOUNTS, TRANSFER_TASKS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,6 +28,8 @@ STORED_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most bytes of values to store. Otherwise, storing large values would take an hour."""
 STORED_KEYS_MIN: Final = 200
 PAGE_KEYS: Final = 100
+PAGE_DISTANCE_KEYS: Final = 2 * PAGE_KEYS
+"""Pages begin this far apart, because the nodes of ringkv read beyond the end of a page."""
 YCSB_TASKS: Final = 32
 YCSB_VALUE_BYTES: Final = 1_000
 PUTS_A_SECOND: Final = 200
@@ -47,6 +49,8 @@ class Case:
     """Whether all keys share a tag, so that ringkv stores them in one slot."""
     during_compaction: bool = False
     """Whether large values are written first, so that the store compacts its files meanwhile."""
+    first_visits: bool = False
+    """Whether each round has sorted pages that no earlier phase has read."""
 
     @property
     def by_p99(self) -> bool:
@@ -60,6 +64,7 @@ class Case:
 
 
 SORTED_PAGE: Final = f"sorted-page-{PAGE_KEYS}"
+REPEATED_PAGE: Final = f"{SORTED_PAGE}-repeated"
 MAIN: Final = [
     Case(name, name)
     for name in (
@@ -82,9 +87,12 @@ MAIN: Final = [
         "get-half-peak",
         f"put-{PUTS_A_SECOND}-a-second",
         f"get-{GETS_A_SECOND}-a-second",
-        SORTED_PAGE,
     )
-] + [Case(f"{SORTED_PAGE}-one-tag", SORTED_PAGE, has_tag=True)]
+] + [
+    Case(SORTED_PAGE, SORTED_PAGE, first_visits=True),
+    Case(REPEATED_PAGE, SORTED_PAGE),
+    Case(f"{SORTED_PAGE}-one-tag", SORTED_PAGE, has_tag=True),
+]
 YCSB: Final = [
     Case(
         name=f"ycsb-{workload}{callers}",
@@ -105,6 +113,7 @@ SIZES: Final = [
     Case("put-during-compaction", "put", during_compaction=True),
 ]
 """In the order of the run. Large values come last, because their compaction takes longest."""
+TABLES: Final = {"main": MAIN, "ycsb": YCSB, "sizes": SIZES}
 CASES: Final = {case.name: case for case in (*MAIN, *YCSB, *SIZES)}
 ONE_SLOT_CASES: Final = frozenset(
     case.name
@@ -131,6 +140,37 @@ def make_load(case: Case, keys: int) -> Load:
     return Load(stored, rng.choices(stored, cum_weights=weights, k=ZIPF_DRAWS), value)
 
 
+def loads_to_fill(cases: Sequence[Case], keys: int) -> list[Load]:
+    """Return loads that together have each key of these cases once."""
+    distinct = {(case.value_bytes, case.has_tag): case for case in cases}
+    first, *rest = (make_load(case, keys) for case in distinct.values())
+    if any(case.operation.startswith(("transfer", "booking")) for case in cases):
+        first = replace(first, numbers=ACCOUNTS + SEATS)
+    return [first, *rest]
+
+
+def loads_of_round(case: Case, keys: int, number: int, rounds: int) -> tuple[Load, Load]:
+    """Return the load of the warm-up, and the load that is measured.
+
+    Sorted pages are divided into groups, each spread evenly over the keys. One is for warm-ups and
+    repeated pages, and each round has another for its first visits.
+
+    Raises:
+        PhaseFailed: There are fewer pages than groups.
+    """
+    load = make_load(case, keys)
+    if case.operation != SORTED_PAGE:
+        return load, load
+    starts = sorted(load.stored)[: 1 - PAGE_KEYS : PAGE_DISTANCE_KEYS]
+    groups = rounds + 1
+    warm_up = replace(load, page_starts=starts[::groups], pages_once=True)
+    if not case.first_visits:
+        return warm_up, replace(warm_up, pages_once=False)
+    if len(starts) < groups:
+        raise PhaseFailed(f"first visits need --keys {groups * PAGE_DISTANCE_KEYS} or more")
+    return warm_up, replace(warm_up, page_starts=starts[number + 1 :: groups])
+
+
 @cache
 def zipf_weights(count: int) -> list[float]:
     """Return the cumulative weights of this many keys, the most popular key first."""
@@ -142,6 +182,7 @@ def prefix_of(key: str) -> str:
     return key.partition(":")[0] + ":"
 
 
-def page_starts(stored: Sequence[str]) -> tuple[str, list[str]]:
-    """Return the prefix of the stored keys, and those at which a full sorted page can begin."""
-    return prefix_of(stored[0]), sorted(stored)[: 1 - PAGE_KEYS]
+def any_page(load: Load) -> tuple[str, str]:
+    """Return the prefix and the first key of a random sorted page."""
+    start = random.choice(load.page_starts)
+    return prefix_of(start), start

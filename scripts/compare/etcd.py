@@ -29,11 +29,11 @@ from scripts.common.loops import (
     run_wrk,
 )
 from scripts.compare import ycsb
-from scripts.compare.bookings import BOOKING_TASKS, SEATS, any_seat, next_ticket
-from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
+from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
+from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, any_page
 from scripts.compare.processes import Processes
 from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
-from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
+from scripts.compare.transfers import AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 
 try:
     grpc: Any = import_module("grpc")
@@ -78,7 +78,6 @@ class Etcd:
     """
 
     name = "etcd"
-    keeps = True
 
     def __init__(self, directory: Path) -> None:
         self._server = executable("etcd", "etcd-server")
@@ -171,9 +170,8 @@ class Etcd:
 
     def fill(self, load: Load) -> None:
         """Store every key once, and the accounts and seats, with many keys in each transaction."""
-        numbers = ACCOUNTS + SEATS
-        for start in range(0, len(numbers), BATCH_KEYS):
-            keys = numbers[start : start + BATCH_KEYS]
+        for start in range(0, len(load.numbers), BATCH_KEYS):
+            keys = load.numbers[start : start + BATCH_KEYS]
             self._kv.Txn(puts_request(keys, b"%d" % BALANCE), timeout=TIMEOUT_S)
         count = max(1, min(BATCH_KEYS, FILL_BYTES // len(load.value)))
         for start in range(0, len(load.stored), count):
@@ -254,13 +252,10 @@ class Etcd:
         return repeat(call, seconds, BATCH_KEYS)
 
     def _sorted_page(self, load: Load, seconds: float) -> Timing:
-        prefix, starts = page_starts(load.stored)
-        end = above_prefix(prefix.encode())
-
         def call() -> None:
-            page = self._kv.Range(
-                get_request(random.choice(starts), range_end=end, limit=PAGE_KEYS)
-            )
+            prefix, start = any_page(load)
+            end = above_prefix(prefix.encode())
+            page = self._kv.Range(get_request(start, range_end=end, limit=PAGE_KEYS))
             assert len(pairs_of(page)) == PAGE_KEYS
 
         return repeat(call, seconds, PAGE_KEYS)

@@ -15,21 +15,25 @@ import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from scripts.common.loops import PhaseFailed
 from scripts.common.page import table
 from scripts.compare.etcd import Etcd
-from scripts.compare.processes import stopping
+from scripts.compare.mongodb import MongoDB
+from scripts.compare.processes import new_folder, stopping
 from scripts.compare.ratios import OURS_ONE_SLOT, spread
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.ringkv import RingKV
+from scripts.compare.rounds import noting
 from scripts.compare.store import Missing
+from scripts.compare.summary import FAST_FAILOVER
 from scripts.faults import slow_disk
 from scripts.faults.pauses import Call, observe
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
     from scripts.common.machine import Machine
@@ -39,9 +43,12 @@ STORES: Final[dict[str, Callable[[Path], FaultStore]]] = {
     "ringkv": RingKV,
     OURS_ONE_SLOT: partial(RingKV, one_slot=True),
     "etcd": Etcd,
+    "mongodb": MongoDB,
+    FAST_FAILOVER["mongodb"]: partial(MongoDB, election_timeout_ms=1_000),
     "redis": RedisCluster,
-    "redis, node timeout 1 s": partial(RedisCluster, node_timeout_ms=1_000),
+    FAST_FAILOVER["redis"]: partial(RedisCluster, node_timeout_ms=1_000),
 }
+WITH_SLOW_DISKS: Final = ("ringkv", OURS_ONE_SLOT, "etcd")
 CALLERS: Final = 8
 PACE_S: Final = 0.01
 """Pause between two writes of a caller. The load is small, so that only the fault is measured."""
@@ -58,7 +65,7 @@ SLOW_ATTEMPT_S: Final = 5.0
 """Limit of one attempt of etcd's client with slow disks, where a second would be too short."""
 
 INTRODUCTION: Final = f"""\
-# A failed server, compared with Redis Cluster and etcd
+# A failed server, compared with MongoDB, Redis Cluster and etcd
 
 `make bench NAME=faults` writes this page. It uses a light load, so that only the fault is measured.
 [Failover](failover.md) shows ringkv under full load.
@@ -69,15 +76,15 @@ retries. *Errors* are exceptions that the program had to catch, and *lost* count
 writes that were missing at the end.
 
 With *slow disk*, each fsync of that server takes {slow_disk.SLOW_SYNC_S} s for {SLOW_S:g} s. With
-*kill -9, slow disks*, it is killed, and the other servers are that slow. Redis is left out of
-these two, because it does not wait for a quorum of disks.
+*kill -9, slow disks*, it is killed, and the other servers are that slow. These two are compared
+only with etcd.
 """
 LEGEND: Final = """\
-Runs of each fault: {runs}.
-Figures are medians, but *written* and *lost* are sums. All stores use their default timeouts,
-which is 15 s for a Redis node. With 1 s, Redis fails over sooner, but may mistake a busy master
-for a dead one. The clients of Redis and etcd would wait forever for a frozen server, so each of
-their attempts is limited to one second, or to five with slow disks.
+Figures are medians of the runs, but *written* and *lost* are sums. All stores use their default
+timeouts, which are 10 s for a MongoDB election and 15 s for a Redis node. With 1 s, they fail over
+sooner, but may mistake a busy server for a dead one. The clients of the other stores would keep
+waiting for a frozen server, so each of their attempts is limited to one second, or to five with
+slow disks.
 """
 
 
@@ -87,10 +94,11 @@ class Fault(NamedTuple):
     stop_signal: signal.Signals | None = None
     slows_disks: bool = False
     """Whether fsyncs become slow: those of the other servers if this one stops, or else its own."""
+    runs: int = 1
 
-    def applies_to(self, store: FaultStore) -> bool:
+    def applies_to(self, name: str) -> bool:
         """Return whether this fault is measured for a store on this machine."""
-        is_comparable = slow_disk.is_available() and not isinstance(store, RedisCluster)
+        is_comparable = slow_disk.is_available() and name in WITH_SLOW_DISKS
         return is_comparable or not self.slows_disks
 
     def caller(self, store: FaultStore) -> Caller:
@@ -119,7 +127,7 @@ class Fault(NamedTuple):
 
 
 FAULTS: Final = {
-    "kill -9": Fault(signal.SIGKILL),
+    "kill -9": Fault(signal.SIGKILL, runs=3),  # the README shows it
     "freeze": Fault(signal.SIGSTOP),
     "slow disk": Fault(slows_disks=True),
     "kill -9, slow disks": Fault(signal.SIGKILL, slows_disks=True),
@@ -138,6 +146,7 @@ class FaultRow:
     written: int
     lost: int
     """Acknowledged writes that were missing in the end."""
+    runs: int = 1
 
 
 class Writer(threading.Thread):
@@ -195,27 +204,6 @@ class Writer(threading.Thread):
         return False
 
 
-def run_faults(
-    stores: Mapping[str, FaultStore], runs: int, say: Callable[[str], None]
-) -> list[FaultRow]:
-    """Make a row for each fault in each store.
-
-    Raises:
-        PhaseFailed: A store does not recover.
-    """
-    rows: dict[tuple[str, str], list[FaultRow]] = {}
-    for run in range(runs):
-        for name, store in stores.items():
-            for fault in FAULTS:
-                if not FAULTS[fault].applies_to(store):
-                    continue
-                say(f"run {run + 1} of {runs}: {name}, {fault}")
-                rows.setdefault((fault, name), []).append(run_fault(name, store, fault))
-    return [
-        summary(rows[fault, name]) for fault in FAULTS for name in stores if (fault, name) in rows
-    ]
-
-
 def summary(rows: list[FaultRow]) -> FaultRow:
     """Return the medians of the runs, and the sums of written and lost keys."""
     return FaultRow(
@@ -225,17 +213,20 @@ def summary(rows: list[FaultRow]) -> FaultRow:
         round(spread(row.errors for row in rows).median),
         sum(row.written for row in rows),
         sum(row.lost for row in rows),
+        runs=len(rows),
     )
 
 
 def run_fault(name: str, store: FaultStore, fault: str) -> FaultRow:
     """Start a store under load, cause the fault, wait until it is over, and count."""
     stop = threading.Event()
-    with stopping(store):
+    with stopping(store), ExitStack() as cleanup:
         store.start()
         writers = [Writer(number, FAULTS[fault].caller(store), stop) for number in range(CALLERS)]
         for writer in writers:
+            cleanup.callback(writer.close)
             writer.start()
+        cleanup.callback(stop.set)
         time.sleep(BEFORE_S)
         begun = time.monotonic()
         with FAULTS[fault].caused_in(store):
@@ -247,8 +238,6 @@ def run_fault(name: str, store: FaultStore, fault: str) -> FaultRow:
             writer.join()
         ended = time.monotonic()
         lost = sum(writer.lost() for writer in writers)
-        for writer in writers:
-            writer.close()
     calls = (call for writer in writers for call in writer.calls)
     return FaultRow(
         name,
@@ -275,34 +264,47 @@ def wait_until_calm(name: str, writers: list[Writer]) -> None:
         time.sleep(PAUSE_S)
 
 
-def page(
-    machine: Machine, versions: Iterable[str], notes: list[str], rows: list[FaultRow], runs: int
-) -> str:
+def page(machine: Machine, versions: Iterable[str], notes: list[str], rows: list[FaultRow]) -> str:
     """Format the page in Markdown."""
     block = [*machine.lines(), f"{'stores':12} {'; '.join(dict.fromkeys(versions))}"]
     lines = [
         [row.fault, row.store, f"{row.longest_s:.2f}"]
-        + [f"{number:,}" for number in (row.errors, row.written, row.lost)]
+        + [f"{number:,}" for number in (row.errors, row.written, row.lost, row.runs)]
         for row in rows
     ]
-    headings = ["fault", "store", "longest wait s", "errors", "written", "lost"]
+    headings = ["fault", "store", "longest wait s", "errors", "written", "lost", "runs"]
     parts = [INTRODUCTION, *(f"- {note}\n" for note in notes)]
     parts.append("```text\n" + "\n".join(block) + "\n```\n")
-    return "\n".join([*parts, table(headings, lines), LEGEND.format(runs=runs)])
+    return "\n".join([*parts, table(headings, lines), LEGEND])
 
 
-def measure_faults(directory: Path, machine: Machine, runs: int, say: Callable[[str], None]) -> str:
-    """Cause each fault in each store that is installed, and return the page."""
-    stores: dict[str, FaultStore] = {}
+def measure_faults(
+    directory: Path,
+    machine: Machine,
+    runs: int | None,
+    errors: list[str],
+    say: Callable[[str], None],
+) -> str:
+    """Cause each fault in each store that is installed, and return the page.
+
+    Each run has a new store, because keys of an earlier run would hide lost writes.
+    """
     notes = (
         [] if slow_disk.is_available() else ["Slow disks: not compared, without root and strace."]
     )
-    for place, (name, make) in enumerate(STORES.items()):
-        folder = directory / f"faults-{place}"
-        folder.mkdir()
-        try:
-            stores[name] = make(folder)
-        except Missing as missing:
-            notes.append(f"{name}: not compared. {missing}")
-    versions = [store.version for store in stores.values()]
-    return page(machine, versions, notes, run_faults(stores, runs, say), runs)
+    versions = {}
+    for name, make in STORES.items():
+        with noting(errors, name), new_folder(directory) as folder:
+            try:
+                versions[name] = make(folder).version
+            except Missing as missing:
+                notes.append(f"{name}: not compared. {missing}")
+    rows: dict[tuple[str, str], list[FaultRow]] = {}
+    for title, fault in FAULTS.items():
+        for run, name in product(range(runs or fault.runs), filter(fault.applies_to, versions)):
+            where = f"{name}, {title}, run {run + 1}"
+            say(where)
+            with noting(errors, where), new_folder(directory) as folder:
+                row = run_fault(name, STORES[name](folder), title)
+                rows.setdefault((title, name), []).append(row)
+    return page(machine, versions.values(), notes + errors, [*map(summary, rows.values())])

@@ -38,7 +38,6 @@ class Memcached:
     """
 
     name = "memcached"
-    keeps = False
 
     def __init__(self, directory: Path) -> None:
         self._server = executable("memcached", "memcached")

@@ -17,6 +17,8 @@ COLOURS: Final = {
     OURS: "#0b6e99",
     OURS_ONE_SLOT: "#5bb8e0",
     "postgres": "#3f8f5b",
+    "mongodb": "#6a3d9a",
+    "mongodb, majority reads": "#c3a3e0",
     "redis": "#d1495b",
     "redis + WAIT 1": "#8d2f3c",
     "redis MSET/MGET": "#edae49",
@@ -24,7 +26,6 @@ COLOURS: Final = {
     "memcached": "#b8c0c8",
 }
 BAR: Final = 0.8
-MISSING: Final = "plots: not drawn, because matplotlib is not installed (make bench installs it)"
 
 
 def draw(samples: Sequence[Sample], cases: Sequence[Case], out: Path, stem: str) -> list[str]:
@@ -44,7 +45,7 @@ def draw(samples: Sequence[Sample], cases: Sequence[Case], out: Path, stem: str)
     by = {(case, name): samples_of(samples, case, name) for case in shown for name in names}
     files = []
     for title, drawer in (("rates", points), ("latencies", spans)):
-        size = (9, 1.2 + 0.62 * len(shown))
+        size = (9, 1.2 + 0.75 * len(shown))
         figure = matplotlib.figure.Figure(figsize=size, layout="constrained")
         axes = figure.add_subplot()
         for place, case in enumerate(shown):

@@ -67,7 +67,6 @@ class Postgres:
     """
 
     name = "postgres"
-    keeps = True
 
     def __init__(self, directory: Path) -> None:
         self._programs = programs_folder()
@@ -96,8 +95,7 @@ class Postgres:
 
     def start(self) -> None:
         """Start all servers, and return when both standbys count for the quorum."""
-        if not (self._directory / "primary").exists():
-            self._create()
+        self._create()
         for port, name in enumerate(SERVERS, self._port):
             settings = {**SETTINGS, "port": port, "cluster_name": name}
             flags = [f"--{setting}={value}" for setting, value in settings.items()]

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.cluster.operations import above_prefix
 from scripts.common.loops import TASKS
 from scripts.compare import ycsb
-from scripts.compare.bookings import BOOKING_TASKS, SEATS, any_seat, next_ticket
-from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
+from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
+from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, any_page
 from scripts.compare.tasks import concurrent_phases, tasks_phase
-from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
+from scripts.compare.transfers import AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 from scripts.speed.phases import COUNTER
 
 try:
@@ -91,7 +91,7 @@ class Tables:
         """Create any missing tables, and store the keys, accounts, seats and counter."""
         await self.fetch(CREATE.format("kv", "bytea"))
         await self.fetch(CREATE.format("numbers", "bigint"))
-        await self.fetch(FILL_NUMBERS, [*ACCOUNTS, *SEATS, COUNTER], BALANCE)
+        await self.fetch(FILL_NUMBERS, [*load.numbers, COUNTER], BALANCE)
         await self.fetch(PUT_MANY, load.stored, [load.value] * len(load.stored))
         await self.fetch("vacuum analyze kv, numbers")
 
@@ -107,7 +107,7 @@ class Tables:
             "get": _one_caller(self._get),
             f"put_many-{BATCH_KEYS}": _one_caller(self._put_many, BATCH_KEYS),
             f"get_many-{BATCH_KEYS}": _one_caller(self._get_many, BATCH_KEYS),
-            f"sorted-page-{PAGE_KEYS}": self._sorted_page,
+            f"sorted-page-{PAGE_KEYS}": _one_caller(self._sorted_page, PAGE_KEYS),
             f"incr-one-key-{TASKS}-tasks": tasks_phase(lambda _: self.fetch(INCR, COUNTER)),
             "transfer": _one_caller(self._transfer),
             f"transfer-{TRANSFER_TASKS}-tasks": tasks_phase(self._transfer, TRANSFER_TASKS),
@@ -133,13 +133,8 @@ class Tables:
     def _scan(self, prefix: str, start: str, limit: int) -> Awaitable[Any]:
         return self.fetch(SCAN, start, above_prefix(prefix.encode()).decode(), limit)
 
-    def _sorted_page(self, load: Load, seconds: float) -> Timing:
-        prefix, starts = page_starts(load.stored)
-
-        async def call(_: Load) -> None:
-            assert len(await self._scan(prefix, random.choice(starts), PAGE_KEYS)) == PAGE_KEYS
-
-        return _one_caller(call, PAGE_KEYS)(load, seconds)
+    async def _sorted_page(self, load: Load) -> None:
+        assert len(await self._scan(*any_page(load), PAGE_KEYS)) == PAGE_KEYS
 
     def _transfer(self, _: Load) -> Awaitable[object]:
         return self._pool.use(partial(_serializable, partial(_transfer, any_two())))

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pwd
 import signal
 import subprocess
+import tempfile
 import time
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from scripts.common.cluster import stop
@@ -14,7 +16,6 @@ from scripts.common.loops import PhaseFailed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from pathlib import Path
 
     from scripts.compare.store import Store
 
@@ -108,6 +109,13 @@ def stopping(store: Store) -> Iterator[None]:
         yield
     finally:
         stop(store)
+
+
+@contextmanager
+def new_folder(directory: Path) -> Iterator[Path]:
+    """Give the block an empty folder for a store, and delete it with its data afterwards."""
+    with tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as folder:
+        yield Path(folder)
 
 
 def tail(path: Path) -> str:

@@ -1,8 +1,8 @@
 """The arithmetic of a comparison: medians of the rounds, and their ratios.
 
-A ratio says how many times better ringkv is: its median rate divided by theirs, or their median P99
-divided by its own. So it agrees with the published medians. The least and the greatest ratio within
-a round show whether the difference is larger than the machine's own fluctuations.
+A ratio says how many times better ringkv is in one round: its rate divided by theirs, or their P99
+divided by its own. The report has the median and the range of these ratios. If the range includes
+1, the difference is within the machine's own fluctuations, and the stores are *level*.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 OURS: Final = "ringkv"
 OURS_ONE_SLOT: Final = "ringkv-one-slot"
+LEVEL: Final = "level"
 
 
 @dataclass(frozen=True)
@@ -41,15 +42,22 @@ def spread(values: Iterable[float]) -> Spread:
 
 
 def ratio(ours: Sequence[Sample], theirs: Sequence[Sample], *, by_p99: bool) -> Spread | None:
-    """Return the ratio of the medians and its range, or None if no round has both samples."""
+    """Return the spread of the rounds' ratios, or None if no round has both samples."""
     of_round = {sample.round: sample for sample in theirs}
     both = [(sample, of_round[sample.round]) for sample in ours if sample.round in of_round]
     if not both:
         return None
     if by_p99:
-        pairs = [(their.p99_ms, our.p99_ms) for our, their in both]
-    else:
-        pairs = [(our.per_second, their.per_second) for our, their in both]
-    dividends, divisors = zip(*pairs, strict=True)
-    ratios = [dividend / divisor for dividend, divisor in pairs]
-    return Spread(median(dividends) / median(divisors), min(ratios), max(ratios))
+        return spread(their.p99_ms / our.p99_ms for our, their in both)
+    return spread(our.per_second / their.per_second for our, their in both)
+
+
+def ratio_text(ratios: Spread) -> str:
+    """Format a ratio with its range.
+
+    >>> ratio_text(Spread(2, 1.5, 3)), ratio_text(Spread(1.1, 0.9, 1.2))
+    ('2.00 (1.50 to 3.00)', 'level: 1.10 (0.90 to 1.20)')
+    """
+    text = f"{ratios.median:.2f} ({ratios.least:.2f} to {ratios.most:.2f})"
+    is_level = round(ratios.least, 2) <= 1 <= round(ratios.most, 2)
+    return f"{LEVEL}: {text}" if is_level else text

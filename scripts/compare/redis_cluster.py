@@ -58,7 +58,6 @@ class RedisCluster:
     """
 
     name = "redis"
-    keeps = True
 
     def __init__(self, directory: Path, node_timeout_ms: int = NODE_TIMEOUT_MS) -> None:
         self._node_timeout_ms = node_timeout_ms

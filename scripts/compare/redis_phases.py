@@ -18,7 +18,7 @@ from scripts.common.loops import TASKS, PhaseFailed, repeat, run_async
 from scripts.compare import ycsb
 from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
 from scripts.compare.store import Entrant
-from scripts.compare.tasks import concurrent_phases, tasks_phase
+from scripts.compare.tasks import blocking_phase, concurrent_phases, tasks_phase
 from scripts.speed.phases import COUNTER
 
 try:
@@ -90,9 +90,9 @@ class Clients:
                 client="valkey-glide, blocking and asyncio; batches are pipelines",
                 promise="write: fsynced on 1 of 2, replicated later; read: not linearizable",
                 phases={
-                    "get": _repeated(lambda load: self._blocking.get(_key(load))),
-                    f"get_many-{BATCH_KEYS}": _repeated(self._get_many, BATCH_KEYS),
-                    f"put_many-{BATCH_KEYS}": _repeated(self._put_many, BATCH_KEYS),
+                    "get": blocking_phase(lambda load: self._blocking.get(_key(load))),
+                    f"get_many-{BATCH_KEYS}": blocking_phase(self._get_many, BATCH_KEYS),
+                    f"put_many-{BATCH_KEYS}": blocking_phase(self._put_many, BATCH_KEYS),
                     f"incr-one-key-{TASKS}-tasks": tasks_phase(
                         lambda _: self._shared.incr(COUNTER)
                     ),
@@ -110,7 +110,7 @@ class Clients:
                 client="the same; tasks write with redis-py, which is faster here",
                 promise="write: fsynced on 2 of 2, may still be lost in a failover",
                 phases={
-                    f"put_many-{BATCH_KEYS}": _repeated(self._put_many_wait, BATCH_KEYS),
+                    f"put_many-{BATCH_KEYS}": blocking_phase(self._put_many_wait, BATCH_KEYS),
                     f"incr-one-key-{TASKS}-tasks": tasks_phase(
                         lambda _: self._write_wait_async("INCR", COUNTER)
                     ),
@@ -132,7 +132,7 @@ class Clients:
         self, put: Callable[[str, bytes], Any], put_async: Callable[[str, bytes], Any]
     ) -> dict[str, Phase]:
         return {
-            "put": _repeated(lambda load: put(_key(load), load.value)),
+            "put": blocking_phase(lambda load: put(_key(load), load.value)),
             **concurrent_phases(
                 "put", lambda load: put_async(_key(load), load.value), PUTS_A_SECOND
             ),
@@ -183,10 +183,6 @@ class Clients:
 
 def _key(load: Load) -> str:
     return random.choice(load.drawn)
-
-
-def _repeated(call: Callable[[Load], object], keys_per_call: int = 1) -> Phase:
-    return lambda load, seconds: repeat(lambda: call(load), seconds, keys_per_call)
 
 
 def _batch_of_sets(load: Load) -> Any:

@@ -2,32 +2,35 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from statistics import mean
 from typing import TYPE_CHECKING, Final
 
 from scripts.common.page import table
-from scripts.compare.cases import MAIN, SIZES, YCSB
-from scripts.compare.ratios import OURS, OURS_ONE_SLOT, ratio, spread
+from scripts.compare.cases import TABLES
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT, ratio, ratio_text, spread
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
-    from scripts.common.machine import Machine
     from scripts.compare.bulk import BulkRow
     from scripts.compare.cases import Case
+    from scripts.compare.results import Comparison
     from scripts.compare.rounds import Sample
-    from scripts.compare.store import Entrant
+
+    ByCase = dict[Case, dict[str, list[Sample]]]
 
 INTRODUCTION: Final = """\
-# Compared with PostgreSQL, Redis Cluster, etcd and memcached
+# Compared with PostgreSQL, MongoDB, Redis Cluster, etcd and memcached
 
 `make bench` writes this page, and [Benchmarks](../benchmarks.md) explains the results.
 
-The stores run one at a time, in a different order in each round. All get the same keys, values and
-number of clients. A figure is the median of the rounds, with the range in brackets.
+The stores of a table are up together. In each round they run a workload one after the other, in
+random order, with the same keys, values and number of clients. Each phase first waits for
+compactions and other background work. A figure is the median of the rounds, with the range in
+brackets. A ratio compares figures of the same round, and says *level* if its range includes 1.
 
 *ringkv* has the default of 256 slots (shards). *ringkv-one-slot* has
-[one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL and etcd.
+[one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL, MongoDB and etcd.
 """
 HEADINGS: Final = [
     "workload", "store", "per second", "p50 ms", "p99 ms", "servers' µs", "client's µs",
@@ -35,29 +38,33 @@ HEADINGS: Final = [
 ]  # fmt: skip
 MAIN_LEGEND: Final = """\
 Rates count keys or transactions, and *µs* is the CPU time for each. The last two columns say
-how many times better ringkv's median is. If a range includes 1, neither store won every round.
+how many times better ringkv is.
 
 - A *transfer* is a transaction that reads and writes two random keys (`Txn` in etcd,
-  serializable in PostgreSQL).
+  serializable in PostgreSQL, snapshot isolation in MongoDB).
 - A *booking* is such a transaction that scans a prefix with five keys, and writes one of them.
-- A *sorted-page* begins at a random key of a prefix. Its cost grows with the number of slots that
-  ringkv reads, and with the remaining keys of the prefix in etcd.
+  MongoDB also writes a document for the prefix, to be serializable.
+- A *sorted-page* has keys of a prefix in order. Its cost grows with the number of slots that
+  ringkv reads, and with the remaining keys of the prefix in etcd. *ringkv* reads each page for the
+  first time, whereas the others repeat these pages until the phase ends. In *repeated*, ringkv has
+  also read them before.
 - In *one-tag*, the keys share a tag, so ringkv has them in one slot.
 - *http* uses wrk with 32 connections.
 - *half-peak* loads each store with half of its own highest rate, and *a-second* gives all stores
   the same light load. For these two, the ratio compares the p99 latency.
 """
 YCSB_LEGEND: Final = """\
-The table has operations a second. A few keys get most calls, and the data fits into memory. Unlike
+Rates are operations a second. A few keys get most calls, and the data fits into memory. Unlike
 in YCSB itself, a record is one value of 1,000 bytes, which an update replaces.
 
 - *A*, *B* and *C* have 50, 95 and 100 % gets. The rest are updates.
 - *D* has 95 % gets, mostly of the newest records, and 5 % inserts.
-- *E* has 95 % sorted scans of 1 to 100 records, and 5 % inserts. Redis cannot scan keys in order.
+- *E* has 95 % sorted scans of 1 to 100 records, and 5 % inserts. Popular ranges are read
+  repeatedly. Redis cannot scan keys in order.
 - *F* gets a record, and then updates it in half of the cases, without a transaction.
 """
 SIZES_LEGEND: Final = """\
-The table has operations a second, and the [plots](#plots) add the latencies. In *zipf*, a few keys
+Rates are operations a second, and the [plots](#plots) add the latencies. In *zipf*, a few keys
 get most calls. *put-during-compaction* writes up to 128 MiB of large values, until ringkv compacts
 or Redis rewrites its log, and then measures small puts. etcd does not compact by itself, and
 PostgreSQL's vacuum may begin later.
@@ -80,22 +87,6 @@ syncs three files, and streams over loopback. Memory is the peak of a process.
 """
 
 
-@dataclass
-class Comparison:
-    """All results of one run."""
-
-    machine: Machine
-    settings: str
-    versions: list[str] = field(default_factory=list)
-    entrants: list[Entrant] = field(default_factory=list)
-    samples: list[Sample] = field(default_factory=list)
-    bulk: list[BulkRow] = field(default_factory=list)
-    large: list[str] = field(default_factory=list)
-    """The section on large values, line by line."""
-    notes: list[str] = field(default_factory=list)
-    """What is missing, or went wrong."""
-
-
 def page(comparison: Comparison, plots: Sequence[str]) -> str:
     """Format the page in Markdown."""
     parts = [INTRODUCTION, *conditions(comparison)]
@@ -103,18 +94,18 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
     parts.append(
         table(
             ["store", "an answer means", "client"],
-            ([one.name, one.promise, one.client] for one in comparison.entrants),
+            ([name, *promise] for name, promise in comparison.promises.items()),
         )
     )
     measured = {sample.case for sample in comparison.samples}
-    if main := [case for case in MAIN if case.name in measured]:
-        figures = table(HEADINGS, rows(main, comparison.samples))
-        parts += ["## 100-byte values\n", MAIN_LEGEND, figures]
-    if ycsb := [case for case in YCSB if case.name in measured]:
-        parts += ["## YCSB\n", YCSB_LEGEND, rates_table(ycsb, comparison.samples)]
-    if sizes := [case for case in SIZES if case.name in measured]:
-        figures = rates_table(sizes, comparison.samples)
-        parts += ["## Other values and keys\n", SIZES_LEGEND, figures]
+    for name, title, legend, tables in (
+        ("main", "100-byte values", MAIN_LEGEND, full_table),
+        ("ycsb", "YCSB", YCSB_LEGEND, short_tables),
+        ("sizes", "Other values and keys", SIZES_LEGEND, short_tables),
+    ):
+        cases = [case for case in TABLES[name] if case.name in measured]
+        if by_case := {case: by_entrant(case, comparison.samples) for case in cases}:
+            parts += [f"## {title}\n", legend, tables(by_case), idle_cost(by_case)]
     if comparison.bulk:
         parts += ["## Very many keys\n", BULK_LEGEND, bulk_table(comparison.bulk)]
     if comparison.large:
@@ -126,9 +117,11 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
 
 def conditions(comparison: Comparison) -> list[str]:
     """Return the paragraphs on what went wrong, the machine, the software and the run."""
-    block = [*comparison.machine.lines(), f"{'stores':12} {'; '.join(comparison.versions)}"]
-    block.append(f"{'run':12} {comparison.settings}")
-    notes = [f"- {note}\n" for note in comparison.notes]
+    versions = dict.fromkeys(comparison.versions.values())
+    block = [*comparison.machine.lines(), f"{'stores':12} {'; '.join(versions)}"]
+    block += [f"{name:12} {settings}" for name, settings in comparison.settings.items()]
+    errors = [error for of_part in comparison.errors.values() for error in of_part]
+    notes = [f"- {note}\n" for note in (*comparison.notes, *errors)]
     return [*notes, "```text\n" + "\n".join(block) + "\n```\n"]
 
 
@@ -141,12 +134,23 @@ def by_entrant(case: Case, samples: Sequence[Sample]) -> dict[str, list[Sample]]
     return groups
 
 
-def rows(cases: Iterable[Case], samples: Sequence[Sample]) -> Iterable[list[str]]:
-    """Yield a line for each entrant of each case."""
-    for case in cases:
-        groups = by_entrant(case, samples)
-        for name in groups:
-            yield row(case, name, groups)
+def idle_cost(by_case: ByCase) -> str:
+    """Say how much CPU time the stores used that were not being measured."""
+    shares: dict[str, list[float]] = {}
+    for groups in by_case.values():
+        for name, samples in groups.items():
+            shares.setdefault(name, []).extend(100 * sample.others_cpus for sample in samples)
+    percent = spread(map(mean, shares.values()))
+    return (
+        f"The idle servers of the other stores used {percent.least:.0f} to {percent.most:.0f} % of "
+        "one CPU on average, depending on the measured store.\n"
+    )
+
+
+def full_table(by_case: ByCase) -> str:
+    """Format all figures, with a line for each entrant of each case."""
+    lines = [row(case, name, groups) for case, groups in by_case.items() for name in groups]
+    return table(HEADINGS, lines)
 
 
 def row(case: Case, name: str, groups: dict[str, list[Sample]]) -> list[str]:
@@ -156,29 +160,43 @@ def row(case: Case, name: str, groups: dict[str, list[Sample]]) -> list[str]:
         spread(getattr(sample, figure) for sample in samples).median
         for figure in ("p50_ms", "p99_ms", "servers_cpu_us", "client_cpu_us")
     ]
-    ratios = [
-        None if name.startswith(OURS) else ratio(groups.get(ours, []), samples, by_p99=case.by_p99)
-        for ours in (OURS, OURS_ONE_SLOT)
-    ]
     return [
         case.name,
         name,
         rate_cell(samples),
         *(f"{ms:.2f}" for ms in figures[:2]),
         *("" if case.by_p99 else microseconds(us) for us in figures[2:]),
-        *(f"{one.median:.2f} ({one.least:.2f} to {one.most:.2f})" if one else "" for one in ratios),
+        *(ratio_cell(case, ours, name, groups) for ours in (OURS, OURS_ONE_SLOT)),
     ]
 
 
-def rates_table(cases: Iterable[Case], samples: Sequence[Sample]) -> str:
-    """Format the rates alone, with a line for each case and a column for each entrant."""
-    by_case = {case.name: by_entrant(case, samples) for case in cases}
+def short_tables(by_case: ByCase) -> str:
+    """Format the rates and then the ratios, with a column for each entrant."""
     names = list(dict.fromkeys(name for groups in by_case.values() for name in groups))
     lines = [
-        [case, *(rate_cell(groups[name]) if name in groups else "" for name in names)]
+        [case.name, *(rate_cell(groups[name]) if name in groups else "" for name in names)]
         for case, groups in by_case.items()
     ]
-    return table(["workload", *names], lines)
+    parts = [table(["workload", *names], lines)]
+    for ours in (OURS, OURS_ONE_SLOT):
+        others = [name for name in names if name not in (OURS, ours)]
+        lines = [
+            [case.name, *(ratio_cell(case, ours, name, groups) for name in others)]
+            for case, groups in by_case.items()
+            if ours in groups
+        ]
+        if lines and others:
+            parts += [
+                f"The rate of *{ours}* divided by theirs:\n",
+                table(["workload", *others], lines),
+            ]
+    return "\n".join(parts)
+
+
+def ratio_cell(case: Case, ours: str, theirs: str, groups: dict[str, list[Sample]]) -> str:
+    """Format how many times better one entrant is than another, if both were measured."""
+    found = ratio(groups.get(ours, []), groups.get(theirs, []), by_p99=case.by_p99)
+    return ratio_text(found) if found and ours != theirs else ""
 
 
 def rate_cell(samples: Sequence[Sample]) -> str:

@@ -12,16 +12,19 @@ from typing import TYPE_CHECKING
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
+from scripts.common.figures import timing_of
 from scripts.common.loops import TASKS, at_half_of_peak, at_rate, repeat
 from scripts.common.machine import release
 from scripts.common.secure_cluster import start
 from scripts.compare import bookings, transfers, ycsb
+from scripts.compare.bulk import timed
 from scripts.compare.cases import (
     GETS_A_SECOND,
     ONE_SLOT_CASES,
     PAGE_KEYS,
     PUTS_A_SECOND,
-    page_starts,
+    SORTED_PAGE,
+    prefix_of,
 )
 from scripts.compare.imports import run_load, write_import
 from scripts.compare.ratios import OURS, OURS_ONE_SLOT
@@ -40,14 +43,12 @@ if TYPE_CHECKING:
 class RingKV:
     """A cluster like that of `kvstore up`, with the default slots or only one, and a client."""
 
-    keeps = True
-
     def __init__(self, directory: Path, *, one_slot: bool = False) -> None:
         self.name = OURS_ONE_SLOT if one_slot else OURS
         self.directory = directory
         settings = ["--slot-count", "1"] if one_slot else []
         self.cluster = new_cluster(directory / "nodes", *settings)
-        self._only_cases = ONE_SLOT_CASES if one_slot else None
+        self._has_one_slot = one_slot
         self._client: Client | None = None
 
     @property
@@ -91,7 +92,7 @@ class RingKV:
 
     def fill(self, load: Load) -> None:
         """Store every key once, and the accounts and seats."""
-        numbers = dict.fromkeys(transfers.ACCOUNTS + bookings.SEATS, transfers.BALANCE)
+        numbers = dict.fromkeys(load.numbers, transfers.BALANCE)
         self.target(load).client.put_many(numbers)
         store_all(replace(self.target(load), keys=load.stored))
 
@@ -102,7 +103,6 @@ class RingKV:
             **PHASES,
             **transfers.PHASES,
             **bookings.PHASES,
-            f"sorted-page-{PAGE_KEYS}": sorted_page,
             f"incr-one-key-{TASKS}-tasks": partial(tasks_incr, TASKS),
             "put-half-peak": lambda target, s: at_half_of_peak(calling(one_put, target), s),
             "get-half-peak": lambda target, s: at_half_of_peak(calling(one_get, target), s),
@@ -120,11 +120,24 @@ class RingKV:
                 promise="write: fsynced on 2 of 3; read: linearizable",
                 phases={
                     **{name: self._phase(phase) for name, phase in phases.items()},
+                    SORTED_PAGE: self._sorted_pages,
                     **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
-                only_cases=self._only_cases,
+                only_cases=ONE_SLOT_CASES if self._has_one_slot else None,
             )
         ]
+
+    def _sorted_pages(self, load: Load, seconds: float) -> Timing:
+        client = self.target(load).client
+
+        def read(start: str) -> None:
+            page = client.scan(prefix_of(start), ordered=True, start=start, limit=PAGE_KEYS)
+            assert len([*page]) == PAGE_KEYS
+
+        if load.pages_once and not self._has_one_slot:  # one slot has no merges to remember
+            latencies_s = [timed(partial(read, start)) for start in load.page_starts]
+            return timing_of(latencies_s, sum(latencies_s), PAGE_KEYS)
+        return repeat(lambda: read(random.choice(load.page_starts)), seconds, PAGE_KEYS)
 
     def _ycsb_calls(self) -> ycsb.Calls:
         client = self._client
@@ -170,15 +183,3 @@ class RingKV:
     @property
     def _import_file(self) -> Path:
         return self.directory / "import.msgpack"
-
-
-def sorted_page(target: Target, seconds: float) -> Timing:
-    """Read a page in key order, from a random key."""
-    prefix, starts = page_starts(target.keys)
-
-    def call() -> None:
-        start = random.choice(starts)
-        page = target.client.scan(prefix, ordered=True, start=start, limit=PAGE_KEYS)
-        assert len([*page]) == PAGE_KEYS
-
-    return repeat(call, seconds, PAGE_KEYS)

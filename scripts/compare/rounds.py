@@ -1,41 +1,38 @@
-"""Measure the stores in rounds. In each round, every store runs alone and goes through every case.
+"""Measure the cases of a table in rounds, while all stores are up.
 
-Only one store runs at a time, so idle stores do not disturb the one that is measured. Other
-activity on the machine changes from minute to minute. Therefore ratios compare figures of the same
-round, and the order of the stores changes from round to round.
+A machine's speed changes from minute to minute. So in each round the entrants run a case directly
+after one another, in random order, and a ratio compares only figures of the same round.
+
+The servers of the other stores keep running meanwhile, because freezing them would cause failovers.
+Each phase waits for their background work, and records the CPU time that they still use.
 """
 
 from __future__ import annotations
 
-import os
+import gc
+import random
 import time
-from contextlib import suppress
+from collections import Counter
+from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import groupby
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import psutil
-
-from scripts.common.figures import MIB, Meter, cpu_s
-from scripts.compare.cases import CASES, make_load
-from scripts.compare.processes import stopping
+from scripts.common.cluster import stop
+from scripts.common.figures import Meter
+from scripts.compare.background import cause_compaction, servers_cpu_s, wait_until_idle
+from scripts.compare.cases import CASES, SEED, loads_of_round, loads_to_fill, make_load
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from scripts.compare.cases import Case
-    from scripts.compare.store import Entrant, Load, Phase, Store
+    from scripts.compare.store import Entrant, Store
 
 WARM_UP_SHARE: Final = 0.2
-
-IDLE_CPU_SHARE: Final = 0.1
-IDLE_LOOK_S: Final = 1.0
-IDLE_LOOKS_MAX: Final = 60
-
-LARGE_PUTS_BYTES_MAX: Final = 128 * MIB
-"""Twice the amount after which RocksDB compacts. etcd does not compact by itself."""
-LARGE_PUTS_STEP_S: Final = 0.02
+WAITING_S_MAX: Final = 45.0
+"""Limit on all waits of a round for an idle machine, so that a run on a busy one also ends."""
+FAILURES_MAX: Final = 3
+"""A store is stopped after this many failed phases in a row, since each may wait for a timeout."""
 
 
 @dataclass(frozen=True)
@@ -51,123 +48,112 @@ class Sample:
     servers_cpu_us: float
     """CPU time of all processes of the store, per operation."""
     client_cpu_us: float
+    others_cpus: float
+    """How many CPUs the servers of the other stores used meanwhile."""
 
 
-def run_rounds(
-    stores: Sequence[Store],
-    cases: Sequence[Case],
-    keys: int,
-    rounds: int,
-    seconds: float,
-    say: Callable[[str], None],
-) -> tuple[list[Sample], list[str]]:
-    """Return all samples, and descriptions of what went wrong. The stores are always stopped."""
-    samples: list[Sample] = []
-    errors: list[str] = []
-    filled: set[str] = set()
-    for number in range(rounds):
-        first = number % len(stores)
-        for store in [*stores[first:], *stores[:first]]:
-            its_cases = [case for case in cases if any(one.runs(case) for one in store.entrants)]
-            if not its_cases:
-                continue
-            say(f"round {number + 1} of {rounds}: {store.name} starts")
-            where = f"round {number + 1}"
-            with stopping(store):
-                try:
-                    store.start()
-                    fill(store, cases, keys, again=store.name in filled)
-                except Exception as error:
-                    errors.append(f"{store.name}, {where}, not started: {error!r}")
-                    continue
-                filled.add(store.name)
-                for case in starting_idle(store, its_cases):
-                    say(f"{where} of {rounds}: {store.name}, {case.name}")
-                    for entrant in store.entrants:
-                        try:
-                            samples += measure(store, entrant, case, keys, number, seconds)
-                        except Exception as error:
-                            errors.append(f"{entrant.name}, {where}, {case.name}: {error!r}")
-    return samples, errors
+@contextmanager
+def noting(errors: list[str], where: str) -> Iterator[None]:
+    """Add an exception of the block to the errors, so that the run continues."""
+    try:
+        yield
+    except Exception as error:
+        errors.append(f"{where}: {error!r}")
 
 
-def starting_idle(store: Store, cases: Sequence[Case]) -> Iterator[Case]:
-    """Yield the cases, and wait until the store is idle before each new kind of keys or values."""
-    for _, similar in groupby(cases, lambda case: (case.value_bytes, case.zipf)):
-        wait_until_idle(store)
-        yield from similar
+class Rounds:
+    """The measurement of one table. It adds whatever goes wrong to ``errors``."""
 
+    def __init__(
+        self, cases: Sequence[Case], *, keys: int, rounds: int, seconds: float, errors: list[str]
+    ) -> None:
+        self._cases = cases
+        self._keys = keys
+        self._rounds = rounds
+        self._seconds = seconds
+        self._errors = errors
+        self._random = random.Random(SEED)
+        self._running: list[Store] = []
+        self._failures: Counter[str] = Counter()
 
-def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None:
-    """Store the keys of the cases, unless the store still has them from the last round.
+    def run(self, stores: Sequence[Store], say: Callable[[str], None]) -> list[Sample]:
+        """Start the stores, and return all samples. The stores are always stopped."""
+        samples: list[Sample] = []
+        try:
+            for store in stores:
+                if any(one.runs(case) for one in store.entrants for case in self._cases):
+                    say(f"{store.name} starts")
+                    self._start(store)
+            gc.freeze()  # a full collection would stop one phase for the objects of all clients
+            for number in range(self._rounds):
+                say(f"round {number + 1} of {self._rounds}")
+                samples += self._round(number)
+        finally:
+            gc.unfreeze()
+            while self._running:
+                self._stop(self._running[-1])
+        return samples
 
-    That includes cases that the store could run but skips, so that it has as much data as others.
-    """
-    if again and store.keeps:
-        return
-    operations = {operation for one in store.entrants for operation in one.phases}
-    possible = [case for case in cases if case.operation in operations]
-    for case in {(case.value_bytes, case.has_tag): case for case in possible}.values():
-        store.fill(make_load(case, keys))
+    def _start(self, store: Store) -> None:
+        # Cases that the store could run but skips count too, so that it has as much data as others.
+        operations = {operation for one in store.entrants for operation in one.phases}
+        possible = [case for case in self._cases if case.operation in operations]
+        self._running.append(store)
+        try:
+            store.start()
+            for load in loads_to_fill(possible, self._keys):
+                store.fill(load)
+        except Exception as error:
+            self._errors.append(f"{store.name}, not started: {error!r}")
+            self._stop(store)
 
+    def _stop(self, store: Store) -> None:
+        self._running.remove(store)
+        with noting(self._errors, f"{store.name}, while stopping"):
+            stop(store)
 
-def wait_until_idle(store: Store) -> None:
-    """Wait until background work has ended, such as a compaction or a rewrite of Redis's log."""
-    for _ in range(IDLE_LOOKS_MAX):
-        before = cpu_s(*store.pids)
-        os.sync()
-        time.sleep(IDLE_LOOK_S)
-        used_s = cpu_s(*store.pids) - before
-        if used_s < IDLE_CPU_SHARE * IDLE_LOOK_S and not has_temporary_child(store):
-            return
+    def _turns(self) -> Iterator[tuple[Case, Store, Entrant]]:
+        for case in self._cases:
+            turns = [(store, entrant) for store in self._running for entrant in store.entrants]
+            self._random.shuffle(turns)
+            for store, entrant in turns:
+                if entrant.runs(case) and store in self._running:
+                    yield case, store, entrant
 
+    def _round(self, number: int) -> Iterator[Sample]:
+        waited_s = 0.0
+        for case, store, entrant in self._turns():
+            waited_s += wait_until_idle(WAITING_S_MAX - waited_s)
+            try:
+                yield self._measure(store, entrant, case, number)
+            except Exception as error:
+                self._errors.append(f"{entrant.name}, round {number + 1}, {case.name}: {error!r}")
+                self._failures[store.name] += 1
+            else:
+                self._failures[store.name] = 0
+            if self._failures[store.name] == FAILURES_MAX:
+                self._errors.append(f"{store.name}: stopped after {FAILURES_MAX} failures in a row")
+                self._stop(store)
 
-def cause_compaction(store: Store, put: Phase, large: Load) -> None:
-    """Put large values until the store begins a compaction, or until the limit is reached."""
-    written_bytes = 0
-    while written_bytes < LARGE_PUTS_BYTES_MAX and not is_compacting(store):
-        written_bytes += put(large, LARGE_PUTS_STEP_S).operations * len(large.value)
-
-
-def is_compacting(store: Store) -> bool:
-    """Whether a compaction thread of RocksDB runs, or a child process with a similar job."""
-    for pid in store.pids:
-        for thread in Path(f"/proc/{pid}/task").glob("*/stat"):
-            with suppress(OSError):  # the thread has ended
-                if "(rocksdb:low) R" in thread.read_text():
-                    return True
-    return has_temporary_child(store)
-
-
-def has_temporary_child(store: Store) -> bool:
-    """Whether a server has started a process, as for Redis's log rewrite or PostgreSQL's vacuum."""
-    pids = set(store.pids)
-    others = [process for process in psutil.process_iter(["ppid"]) if process.pid not in pids]
-    return any(process.info["ppid"] in pids for process in others)
-
-
-def measure(
-    store: Store, entrant: Entrant, case: Case, keys: int, number: int, seconds: float
-) -> list[Sample]:
-    """Return one sample, or none if the entrant does not take part in this case."""
-    if not entrant.runs(case):
-        return []
-    phase = entrant.phases[case.operation]
-    load: Load = make_load(case, keys)
-    phase(load, seconds * WARM_UP_SHARE)
-    if case.during_compaction:
-        cause_compaction(store, phase, make_load(CASES["put-64KiB"], keys))
-    meter = Meter(store.pids)
-    row = meter.row(case.name, phase(load, seconds))
-    return [
-        Sample(
-            case.name,
-            entrant.name,
-            number,
-            row.per_second,
-            row.p50_ms,
-            row.p99_ms,
-            sum(row.nodes_cpu_us),
-            row.client_cpu_us,
+    def _measure(self, store: Store, entrant: Entrant, case: Case, number: int) -> Sample:
+        phase = entrant.phases[case.operation]
+        warm_up, load = loads_of_round(case, self._keys, number, self._rounds)
+        phase(warm_up, self._seconds * WARM_UP_SHARE)
+        if case.during_compaction:
+            cause_compaction(store, phase, make_load(CASES["put-64KiB"], self._keys))
+        others = [other for other in self._running if other is not store]
+        others_before_s, begun = servers_cpu_s(others), time.monotonic()
+        meter = Meter(store.pids)
+        row = meter.row(case.name, phase(load, self._seconds))
+        others_s = max(0.0, servers_cpu_s(others) - others_before_s)  # a server may have died
+        return Sample(
+            case=case.name,
+            entrant=entrant.name,
+            round=number,
+            per_second=row.per_second,
+            p50_ms=row.p50_ms,
+            p99_ms=row.p99_ms,
+            servers_cpu_us=sum(row.nodes_cpu_us),
+            client_cpu_us=row.client_cpu_us,
+            others_cpus=others_s / (time.monotonic() - begun),
         )
-    ]

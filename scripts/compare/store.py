@@ -37,6 +37,12 @@ class Load:
     drawn: Sequence[str]
     """The keys from which phases choose. Popular keys are in it more than once."""
     value: bytes
+    numbers: Sequence[str] = ()
+    """The accounts and seats that `Store.fill` stores too."""
+    page_starts: Sequence[str] = ()
+    """The first keys of the sorted pages to read."""
+    pages_once: bool = False
+    """Whether a store that could remember sorted pages must read each of them exactly once."""
 
     def draw(self, count: int) -> Sequence[str]:
         """Choose random keys. A slice of the shuffled list costs the client almost no time."""
@@ -72,11 +78,9 @@ class Missing(Exception):
 
 
 class Store(Protocol):
-    """The processes of one store. They can be started and stopped several times."""
+    """The processes of one store."""
 
     name: str
-    keeps: bool
-    """Whether the data is still there after a restart."""
 
     @property
     def version(self) -> str:
@@ -101,7 +105,7 @@ class Store(Protocol):
 
 
 class BulkStore(Store, Protocol):
-    """A store that is also compared with very many keys."""
+    """A store that is also compared with very many keys. It can be restarted."""
 
     def prepare_import(self, entries: Iterable[tuple[str, bytes]]) -> None:
         """Write the files for the import. The store is running."""
@@ -139,7 +143,9 @@ class FaultStore(Store, Protocol):
         """Return the id of a process that callers need."""
 
 
-def executable(name: str, package: str, also_in: Sequence[Path] = ()) -> str:
+def executable(
+    name: str, package: str, also_in: Sequence[Path] = (), installer: str = "apt-get install"
+) -> str:
     """Return the path of a command, which is on the PATH or in one of the folders ``also_in``.
 
     Raises:
@@ -147,7 +153,7 @@ def executable(name: str, package: str, also_in: Sequence[Path] = ()) -> str:
     """
     found = shutil.which(name, path=os.pathsep.join([*os.get_exec_path(), *map(str, also_in)]))
     if found is None:
-        raise Missing(f"{name} is not installed: apt-get install {package}")
+        raise Missing(f"{name} is not installed: {installer} {package}")
     return found
 
 

@@ -9,20 +9,24 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from textwrap import fill
 from typing import Final
 
 from scripts.common.page import table, write_markdown
-from scripts.compare.ratios import OURS, OURS_ONE_SLOT
+from scripts.compare.cases import REPEATED_PAGE, SORTED_PAGE
+from scripts.compare.ratios import LEVEL, OURS, OURS_ONE_SLOT
 
 PAGES: Final = Path("docs/benchmarks")
 COMPARISON: Final = "comparison.md"
 FAULTS: Final = "faults.md"
 MARK: Final = "summary"
+LINE_WIDTH: Final = 120
 
 README_STORES: Final = {
     OURS: "ringkv, 256 slots",
     OURS_ONE_SLOT: "ringkv, one slot",
     "postgres": "PostgreSQL",
+    "mongodb": "MongoDB",
     "etcd": "etcd",
     "redis": "Redis Cluster",
 }
@@ -31,23 +35,29 @@ README_ROWS: Final = {
     "gets, one caller": "get",
     "gets, 64 callers": "get-64-tasks",
     "puts in batches of 100": BATCHES,
-    "sorted scans of 100 keys": "sorted-page-100",
+    "sorted scans of 100 keys": SORTED_PAGE,
     "transactions on two keys, one caller": "transfer",
     "transactions on two keys, 32 callers": "transfer-32-tasks",
     "transactions with a scan, 32 callers": "booking-32-tasks",
 }
 REDIS_MSET: Final = "redis MSET/MGET"
 """Redis's fastest batches, which need all keys in one slot."""
-REDIS_TUNED: Final = "redis, node timeout 1 s"
+MAJORITY_READS: Final = "mongodb, majority reads"
+FAST_FAILOVER: Final = {
+    "mongodb": "mongodb, election timeout 1 s",
+    "redis": "redis, node timeout 1 s",
+}
+
+Cells = dict[tuple[str, str], str]
 
 
-def cells(page: str, heading: str) -> dict[tuple[str, str], str]:
+def cells(page: str, heading: str) -> Cells:
     r"""Return the column with this heading from all tables, by the first two cells of each row.
 
     >>> cells("| a | b | c |\n| --- | --- | --- |\n| put | etcd | 3 |", "c")
     {('put', 'etcd'): '3'}
     """
-    found: dict[tuple[str, str], str] = {}
+    found: Cells = {}
     for text in re.findall(r"(?:^\|.*\|\n?)+", page, re.MULTILINE):
         headings, _, *rows = (
             [cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()
@@ -70,22 +80,53 @@ def readme_table(comparison: str, faults: str) -> str:
     measured = {store for _, store in rates}
     stores = {store: title for store, title in README_STORES.items() if store in measured}
     notes = [f"Measured with {origin(comparison)}."]
+    ratios = cells(comparison, "ringkv is")
     if mset := rates.get((BATCHES, REDIS_MSET)):
         rates[BATCHES, "redis"] = mset
+        ratios[BATCHES, "redis"] = ratios[BATCHES, REDIS_MSET]
         notes.append("Each Redis batch stays in one slot.")
     rows = [
-        [title, *highest_in_bold([rates.get((workload, store), "-") for store in stores])]
+        [title, *rates_row([(workload, store) for store in stores], rates, ratios)]
         for title, workload in README_ROWS.items()
         if (workload, OURS) in rates
     ]
+    if any(LEVEL in cell for row in rows for cell in row):
+        notes.append("*Level* means that neither this store nor the first won every round.")
+    notes += faster_reads(rates)
     if origin(faults) == origin(comparison):  # figures of another release or machine do not fit in
         waits = {key: f"{cell} s" for key, cell in cells(faults, "longest wait s").items()}
-        if tuned := waits.get(("kill -9", REDIS_TUNED)):
-            waits["kill -9", "redis"] = tuned
-            notes.append("Redis's node timeout is lowered to 1 s.")
-        row = [waits.get(("kill -9", store), "-") for store in stores]
+        row = [waits.get(("kill -9", FAST_FAILOVER.get(store, store)), "-") for store in stores]
         rows.append(["longest wait of a write after `kill -9`", *row])
-    return f"{table(['', *stores.values()], rows)}\n{' '.join(notes)}"
+        if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
+            notes.append(f"The failover timeout of {' and '.join(tuned)} is lowered to 1 s.")
+    return f"{table(['', *stores.values()], rows)}\n{fill(' '.join(notes), LINE_WIDTH)}"
+
+
+def rates_row(keys: list[tuple[str, str]], rates: Cells, ratios: Cells) -> list[str]:
+    """Format the rates of one workload, and mark those that are level with ringkv's."""
+    figures = highest_in_bold([rates.get(key, "-") for key in keys])
+    return [
+        f"{figure} ({LEVEL})" if ratios.get(key, "").startswith(LEVEL) else figure
+        for key, figure in zip(keys, figures, strict=True)
+    ]
+
+
+def faster_reads(rates: Cells) -> list[str]:
+    """Return sentences on the faster kinds of reads that the table does not show."""
+    notes = []
+    if repeated := rates.get((REPEATED_PAGE, OURS)):
+        notes.append(
+            f"With 256 slots, each sorted scan reads a new range; repeated ones reach {repeated}."
+        )
+    one, many, scans = (
+        rates.get((workload, MAJORITY_READS)) for workload in ("get", "get-64-tasks", SORTED_PAGE)
+    )
+    if one and many and scans:
+        notes.append(
+            "MongoDB uses linearizable reads. Its majority reads, which can return old values, "
+            f"reach {one} gets for one caller, {many} for 64, and {scans} keys in scans."
+        )
+    return notes
 
 
 def highest_in_bold(figures: list[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Phases with many tasks, for stores whose asyncio connections stay open between phases."""
+"""Make phases from calls, for stores whose connections stay open between phases."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from scripts.common.loops import TASKS, at_half_of_peak, at_rate, in_tasks
+from scripts.common.loops import TASKS, at_half_of_peak, at_rate, in_tasks, repeat
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -14,6 +14,11 @@ if TYPE_CHECKING:
     from scripts.compare.store import Load, Phase
 
     LoadCall = Callable[[Load], Awaitable[object]]
+
+
+def blocking_phase(call: Callable[[Load], object], keys_per_call: int = 1) -> Phase:
+    """Make a phase in which one caller repeats a blocking call."""
+    return lambda load, seconds: repeat(lambda: call(load), seconds, keys_per_call)
 
 
 def tasks_phase(call: LoadCall, tasks: int = TASKS) -> Phase:

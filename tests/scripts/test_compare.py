@@ -2,32 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import re
 import subprocess
 from collections import Counter
 from contextlib import nullcontext
+from itertools import pairwise
 from pathlib import Path
 from threading import Event
 
 import pytest
+from click.testing import CliRunner
 
 from scripts.common.figures import Timing
-from scripts.common.loops import PhaseFailed
+from scripts.common.loops import PhaseFailed, in_tasks, run_async
 from scripts.common.machine import Machine
 from scripts.common.page import with_markdown
 from scripts.compare import faults, ycsb
-from scripts.compare.__main__ import STORES, choose_cases, make_stores
+from scripts.compare.__main__ import STORES, choose_cases, compare, installed_stores
 from scripts.compare.bulk import BulkRow
-from scripts.compare.cases import CASES, MAIN, SIZES, YCSB, make_load
+from scripts.compare.cases import CASES, MAIN, SIZES, YCSB, loads_of_round, loads_to_fill, make_load
 from scripts.compare.faults import PAUSE_S, Writer
 from scripts.compare.imports import values
 from scripts.compare.ratios import Spread, ratio, spread
 from scripts.compare.redis_import import set_command, slot_of_key, write_import
 from scripts.compare.redis_phases import mset_groups
-from scripts.compare.report import Comparison, page
-from scripts.compare.rounds import Sample, run_rounds
-from scripts.compare.store import Entrant, Load
+from scripts.compare.report import page
+from scripts.compare.results import Comparison
+from scripts.compare.rounds import Rounds, Sample
+from scripts.compare.store import Entrant
 from scripts.compare.summary import MARK, README_ROWS, readme_table, summary
 from tests.support.paths import ROOT
 
@@ -46,7 +50,7 @@ MACHINE = Machine(
 
 
 def sample(entrant: str, number: int, per_second: float, p99_ms: float, case: str) -> Sample:
-    return Sample(case, entrant, number, per_second, 1.0, p99_ms, 100.0, 10.0)
+    return Sample(case, entrant, number, per_second, 1.0, p99_ms, 100.0, 10.0, others_cpus=0.07)
 
 
 def test_ratios_compare_figures_of_the_same_round() -> None:
@@ -56,10 +60,10 @@ def test_ratios_compare_figures_of_the_same_round() -> None:
     assert ratio(ours, theirs, by_p99=True) == Spread(0.5, 0.5, 0.5)
 
 
-def test_a_ratio_agrees_with_the_published_medians() -> None:
+def test_a_ratio_is_the_median_of_the_ratios_of_the_rounds() -> None:
     ours = [sample("ringkv", n, rate, 1.0, "put") for n, rate in enumerate((100, 200, 400))]
     theirs = [sample("etcd", n, rate, 1.0, "put") for n, rate in enumerate((200, 400, 100))]
-    assert ratio(ours, theirs, by_p99=False) == Spread(1.0, 0.5, 4.0)
+    assert ratio(ours, theirs, by_p99=False) == Spread(0.5, 0.5, 4.0)
 
 
 def test_rounds_without_both_figures_do_not_count() -> None:
@@ -75,7 +79,7 @@ def test_the_page_has_ratios() -> None:
     p99s_ms = {"ringkv": 3.0, "redis": 4.0, "etcd": 2.0}
     samples = [sample(name, 0, rate, 1.0, "put") for name, rate in rates.items()]
     samples += [sample(name, 0, 10, p99, "put-half-peak") for name, p99 in p99s_ms.items()]
-    text = page(Comparison(MACHINE, "1 round", samples=samples, notes=["etcd: a note"]), ["a.svg"])
+    text = page(Comparison(MACHINE, samples=samples, notes=["etcd: a note"]), ["a.svg"])
     lines = text.splitlines()
     assert "- etcd: a note" in lines
     assert "![a](a.svg)" in lines
@@ -101,8 +105,8 @@ def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
     rates = {"ringkv": 3_000, "etcd": 900}
     cases = "transfer", "transfer-32-tasks"
     samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
-    comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
-    kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)], 1)
+    comparison = page(Comparison(MACHINE, samples=samples), [])
+    kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)])
     assert "32 callers | **3,000** | 900 |\n" in readme_table(comparison, kills)
     assert "`kill -9` | 0.25 s | - |\n" in readme_table(comparison, kills)
     assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
@@ -111,8 +115,8 @@ def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
 def test_the_summary_shows_the_fastest_batches_of_redis() -> None:
     rates = {"ringkv": 30, "redis": 20, "redis MSET/MGET": 50}
     samples = [sample(name, 0, rate, 1.0, "put_many-100") for name, rate in rates.items()]
-    comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
-    text = readme_table(comparison, faults.page(MACHINE, [], [], [], 1))
+    comparison = page(Comparison(MACHINE, samples=samples), [])
+    text = readme_table(comparison, faults.page(MACHINE, [], [], []))
     assert "| 30 | **50** |" in text
     assert "Each Redis batch stays in one slot." in text
 
@@ -121,10 +125,62 @@ def test_the_summary_has_ringkv_twice_and_one_figure_in_each_cell() -> None:
     rates = {"postgres": 50, "ringkv-one-slot": 70, "ringkv": 10}
     cases = README_ROWS.values()
     samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
-    comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
-    text = readme_table(comparison, faults.page(MACHINE, [], [], [], 1))
+    comparison = page(Comparison(MACHINE, samples=samples), [])
+    text = readme_table(comparison, faults.page(MACHINE, [], [], []))
     assert "| ringkv, 256 slots | ringkv, one slot | PostgreSQL |" in text
     assert text.count("| 10 | **70** | 50 |\n") == len(README_ROWS)
+
+
+def summary_of(samples, kills=()):
+    comparison = page(Comparison(MACHINE, samples=samples), [])
+    return " ".join(readme_table(comparison, faults.page(MACHINE, [], [], kills)).split())
+
+
+def test_stores_are_level_unless_one_wins_every_round() -> None:
+    rounds = {"ringkv": (10, 20, 30), "ringkv-one-slot": (9, 40, 50), "etcd": (9, 19, 29)}
+    samples = [
+        sample(name, number, rate, 1.0, "get")
+        for name, rates in rounds.items()
+        for number, rate in enumerate(rates)
+    ]
+    assert "| level: 0.60 (0.50 to 1.11) |" in page(Comparison(MACHINE, samples=samples), [])
+    assert "| 20 | **40** (level) | 19 |" in summary_of(samples)
+
+
+def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below() -> None:
+    rates = {"ringkv": 10, "mongodb": 20, "mongodb, majority reads": 90}
+    cases = README_ROWS.values()
+    samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
+    samples.append(sample("ringkv", 0, 30, 1.0, "sorted-page-100-repeated"))
+    waits_s = {"mongodb": 11, "mongodb, election timeout 1 s": 2}
+    kills = [faults.FaultRow(name, "kill -9", wait_s, 0, 9, 0) for name, wait_s in waits_s.items()]
+    text = summary_of(samples, kills)
+    assert "| sorted scans of 100 keys | 10 | **20** |" in text
+    assert "repeated ones reach 30." in text
+    assert "reach 90 gets for one caller" in text
+    assert "`kill -9` | - | 2.00 s |" in text
+    assert "timeout of MongoDB is lowered" in text
+
+
+def test_first_visits_are_far_from_all_pages_that_were_read_before() -> None:
+    warm_up, repeated = loads_of_round(CASES["sorted-page-100-repeated"], 3_000, 0, 5)
+    assert repeated.page_starts == warm_up.page_starts
+    starts = [*repeated.page_starts]
+    for number in range(5):
+        warm_up, first = loads_of_round(CASES["sorted-page-100"], 3_000, number, 5)
+        assert warm_up.page_starts == repeated.page_starts
+        assert first.pages_once
+        starts += first.page_starts
+    places = sorted(int(start.partition(":")[2]) for start in starts)
+    assert {after - before for before, after in pairwise(places)} == {200}
+    with pytest.raises(PhaseFailed, match="--keys 1200"):
+        loads_of_round(CASES["sorted-page-100"], 1_000, 0, 5)
+
+
+def test_each_key_is_filled_once() -> None:
+    keys = [key for load in loads_to_fill(MAIN, 1_000) for key in (*load.stored, *load.numbers)]
+    assert len(keys) == len(set(keys))
+    assert {key.partition(":")[0] for key in keys} == {"bench", "{bench}", "account", "seat"}
 
 
 def test_one_slot_runs_the_cases_of_the_readme_but_none_with_a_tag(tmp_path: Path) -> None:
@@ -179,10 +235,11 @@ def test_a_workload_fails_if_a_stored_record_is_missing() -> None:
 def test_other_sizes_have_a_column_for_each_store() -> None:
     samples = [sample("etcd", 0, 5, 1.0, "put-1KiB")]
     samples += [sample("ringkv", 0, 7, 1.0, case) for case in ("get-1KiB", "put-1KiB")]
-    lines = page(Comparison(MACHINE, "1 round", samples=samples), []).splitlines()
+    lines = page(Comparison(MACHINE, samples=samples), []).splitlines()
     assert "| workload | ringkv | etcd |" in lines
     assert "| get-1KiB | 7 (7 to 7) |  |" in lines
     assert "| put-1KiB | 7 (7 to 7) | 5 (5 to 5) |" in lines
+    assert "| put-1KiB | 1.40 (1.40 to 1.40) |" in lines
 
 
 def test_a_removed_benchmark_says_where_its_result_is() -> None:
@@ -197,7 +254,7 @@ def test_the_page_has_imports_and_scans() -> None:
         BulkRow("ringkv", 1_000, 2.0, 100.0, 1.0, RAW, RAW, scan_s=1.0),
         BulkRow("redis", 1_000, 1.0, 100.0, 1.0, RAW, RAW, scan_s=4.0),
     ]
-    text = page(Comparison(MACHINE, "once", bulk=rows), [])
+    text = page(Comparison(MACHINE, bulk=rows), [])
     assert "| redis | 1,000 | 1.0 | 1,000 (0.50) |" in text
     assert "| 250 (4.00) |" in text
 
@@ -240,11 +297,12 @@ def test_missing_stores_are_noted_with_the_command_to_install_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda name, path: None)
-    found = Comparison(MACHINE, "")
-    stores = make_stores(list(STORES), tmp_path, found)
-    assert [one.name for one in stores] == ["ringkv", "ringkv-one-slot"]
+    found = Comparison(MACHINE)
+    stores = installed_stores(list(STORES), tmp_path, found)
+    assert stores == ["ringkv", "ringkv-one-slot"]
     assert found.notes == [
         "postgres: not compared. postgres is not installed: apt-get install postgresql",
+        "mongodb: not compared. mongod is not installed: micromamba install -c conda-forge mongodb",
         "redis: not compared. redis-server is not installed: apt-get install redis-server",
         "etcd: not compared. etcd is not installed: apt-get install etcd-server",
         "memcached: not compared. memcached is not installed: apt-get install memcached",
@@ -296,55 +354,102 @@ def test_groups_for_mset_share_a_tag() -> None:
 
 
 class Stand:
-    """A store that does not start in some rounds, or fails in one phase."""
+    """A store that logs its calls, of which some fail."""
 
-    keeps = True
     version = "1"
+    pids = ()
 
-    def __init__(self, name: str, lame: set[int], ill: set[int]) -> None:
-        self.name = name
-        self.pids: list[int] = []
-        self.lame, self.ill = lame, ill
-        self.calls: list[str] = []
-        self.round = -1
+    def __init__(self, name, log, failing=()):
+        self.name, self.log, self.failing = name, log, failing
+        phases = {"get": lambda *_: self.call("get"), "put": lambda *_: self.call("put")}
+        self.entrants = [Entrant(name, "client", "promise", phases)]
 
-    def start(self) -> None:
-        self.round += 1
-        self.calls.append("start")
-        if self.round in self.lame:
-            raise OSError("no port")
-
-    def stop(self) -> None:
-        self.calls.append("stop")
-
-    def fill(self, load: Load) -> None:
-        self.calls.append("fill")
-
-    def get(self, load: Load, seconds: float) -> Timing:
-        if self.round in self.ill:
-            raise TimeoutError(self.name)
+    def call(self, what):
+        self.log.append((what, self.name))
+        if what in self.failing:
+            raise OSError(what)
         return RAW
 
-    @property
-    def entrants(self) -> list[Entrant]:
-        return [Entrant(self.name, "client", "promise", {"get": self.get})]
+    def start(self):
+        self.call("start")
+
+    def stop(self):
+        self.call("stop")
+
+    def fill(self, load):
+        self.call("fill")
 
 
-def test_errors_of_one_store_do_not_affect_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scripts.compare.rounds.IDLE_LOOK_S", 0.001)
-    monkeypatch.setattr("os.sync", lambda: None)  # it would wait for the writes of all processes
-    good, bad = Stand("good", set(), set()), Stand("bad", lame={0}, ill={2})
-    messages: list[str] = []
-    samples, troubles = run_rounds([good, bad], [CASES["get"]], 1_000, 3, 1.0, messages.append)
-    assert [(one.entrant, one.round) for one in samples] == [
-        ("good", 0),
-        ("bad", 1),
-        ("good", 1),
-        ("good", 2),
-    ]
-    assert troubles == [
-        "bad, round 1, not started: OSError('no port')",
-        "bad, round 3, get: TimeoutError('bad')",
-    ]
-    assert good.calls == ["start", "fill", "stop", "start", "stop", "start", "stop"]
-    assert bad.calls == ["start", "stop", "start", "fill", "stop", "start", "stop"]
+@pytest.fixture
+def no_waiting(monkeypatch):
+    monkeypatch.setattr("scripts.compare.rounds.WAITING_S_MAX", 0)
+
+
+def five_rounds(stores, errors):
+    rounds = Rounds([CASES["get"], CASES["put"]], keys=1_000, rounds=5, seconds=1, errors=errors)
+    return rounds.run(stores, print)
+
+
+def test_the_stores_are_up_together_and_alternate_in_each_case(no_waiting) -> None:
+    log = []
+    samples = five_rounds([Stand("a", log), Stand("b", log)], [])
+    one_round = ["get"] * 4 + ["put"] * 4  # with warm-ups
+    assert [what for what, _ in log] == ["start", "fill"] * 2 + one_round * 5 + ["stop"] * 2
+    orders = {(a.entrant, b.entrant) for a, b in zip(samples[::2], samples[1::2], strict=True)}
+    assert orders == {("a", "b"), ("b", "a")}
+
+
+def test_errors_of_one_store_do_not_affect_the_others(no_waiting) -> None:
+    log, errors = [], []
+    failing = {"good": [], "absent": ["start"], "full": ["put", "stop"], "dead": ["get", "put"]}
+    samples = five_rounds([Stand(name, log, calls) for name, calls in failing.items()], errors)
+    assert Counter(one.entrant for one in samples) == {"good": 10, "full": 5}
+    assert set(errors) > {
+        "absent, not started: OSError('start')",
+        "full, round 5, put: OSError('put')",
+        "full, while stopping: OSError('stop')",
+        "dead: stopped after 3 failures in a row",
+    }
+    assert [what for what, name in log if name == "dead"][2:] == ["get", "put", "get", "stop"]
+    assert sorted(name for what, name in log if what == "stop") == sorted(failing)
+
+
+def test_a_failed_part_loses_no_other_and_can_be_repeated(
+    no_waiting, monkeypatch, tmp_path
+) -> None:
+    def run(*options):
+        return CliRunner().invoke(compare, ["--out", str(tmp_path), *options])
+
+    main = "scripts.compare.__main__"
+    monkeypatch.setattr("scripts.common.runner.exit_on_signals", lambda: None)
+    monkeypatch.setattr("scripts.compare.plots.draw", lambda *_: [])
+    monkeypatch.setattr(f"{main}.examine", lambda _: MACHINE)
+    monkeypatch.setattr(f"{main}.STORES", {"a": lambda _: Stand("a", [])})
+    monkeypatch.setattr(f"{main}.measure", lambda *_: 1 / 0)
+    monkeypatch.setattr(faults, "STORES", {"b": lambda _: Stand("b", [], ["start"])})
+    failed = run("--case=get", "--keys=1000", "--part=large", "--part=faults")
+    assert failed.exit_code == 1
+    assert "Repeat with: --keep --part large --part faults" in failed.output
+    assert "- large: ZeroDivisionError" in (tmp_path / "comparison.md").read_text()
+    assert "- b, freeze, run 1: OSError" in (tmp_path / "faults.md").read_text()
+
+    monkeypatch.setattr(f"{main}.measure", lambda *_: ["a large figure"])
+    assert run("--keep", "--part", "large").exit_code == 0
+    text = (tmp_path / "comparison.md").read_text()
+    assert "| get | a |" in text
+    assert "a large figure" in text
+
+    monkeypatch.setattr("scripts.compare.results.measured_with", lambda: "elsewhere")
+    assert "another commit or machine" in run("--keep", "--part", "large").output
+
+
+def test_a_phase_leaves_the_tasks_of_connected_clients_running() -> None:
+    closed = asyncio.Event()
+
+    async def connect():
+        return asyncio.create_task(closed.wait())
+
+    monitor = run_async(connect())
+    assert in_tasks(nullcontext(lambda: asyncio.sleep(0)), seconds=0, tasks=1).operations == 1
+    closed.set()
+    assert run_async(monitor)
