@@ -134,3 +134,19 @@ def test_a_page_ends_after_waits_for_the_disk(c):
     assert listed(c, bytes_max=6_000) == (b"abcdef", [0, 1, 2], True)
     make_cold(c.nodes[1].store, STEP_WAIT_US)
     assert listed(c, bytes_max=6_000) == (b"ab", [0, 1, 2], True)
+
+
+def test_a_cached_page_ends_after_waits_for_the_disk(c):
+    assert listed(c) == (b"abcdef", [0, 1, 2], False)
+    make_cold(c.nodes[1].store, STEP_WAIT_US // 2)
+    assert listed(c) == (b"ab", [0, 1, 2], True)
+
+
+def test_r7_r18_the_records_of_a_cached_page_are_checked(c):
+    c.put(1, b"d", 1, ttl_ms=100)
+    c.settle()
+    assert listed(c) == (b"abcdef", [0, 1, 2], False)
+    c.pass_time(100, nodes=())
+    assert listed(c) == (b"bcef", [1, 2], False)
+    c.rot(1, b"d")
+    assert listed(c) == (b"", [], True)
