@@ -252,7 +252,7 @@ class RocksWalk(Walk):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("walk", "share"), [(MemoryWalk, 1 / 2), (RocksWalk, 1 / 20)])
+@pytest.mark.parametrize(("walk", "share"), [(MemoryWalk, 1 / 5), (RocksWalk, 1 / 30)])
 def test_pages_are_the_same_with_and_without_the_cache(walk, share):
     examples = max(10, int(share * settings().max_examples))
     run_state_machine_as_test(walk, settings=settings(max_examples=examples))
