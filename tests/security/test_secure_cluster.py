@@ -253,7 +253,11 @@ async def test_clients_take_the_new_token_of_a_file_that_was_replaced(certs, tmp
                     await db.get("a:1")
                 with pytest.raises(AuthError):
                     await asyncio.to_thread(blocking.get, "a:1")
+                next_change = asyncio.ensure_future(anext(changes))
+                await asyncio.wait([next_change], timeout=0.3)  # its new connections are refused
                 file.write_text(await make("third"))
+                await db.put("a:3", 3)
+                assert (await next_change).key == "a:3"
                 assert await db.get("a:1") == 1
                 assert await asyncio.to_thread(blocking.get, "a:1") == 1
             blocking.close()

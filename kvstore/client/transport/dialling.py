@@ -60,12 +60,22 @@ async def nodes_behind(address: str) -> list[str]:
 
 
 async def first_to_accept(
-    nodes: list[str], connect: Callable[[str], Awaitable[Protocol | NotSent]]
+    nodes: list[str],
+    connect: Callable[[str], Awaitable[Protocol | NotSent]],
+    close: Callable[[Protocol], None],
+    seconds: float,
 ) -> Protocol | NotSent:
     """Connect to one of ``nodes``. Try the next as well after a failure, or `NEXT_ADDRESS_S`.
 
     A failure is permanent only if all are, or if a node denies the client's credentials.
+
+    Args:
+        nodes: The result of `nodes_behind`.
+        connect: Connects to a node, and performs the handshake.
+        close: Closes a connection that succeeded just before the caller was cancelled.
+        seconds: The time until ``connect`` gives up. All nodes are tried within it.
     """
+    delay_s = min(NEXT_ADDRESS_S, seconds / len(nodes))
     waiting = list(nodes)
     running: set[asyncio.Task[None]] = set()
     failures: list[NotSent] = []
@@ -77,27 +87,34 @@ async def first_to_accept(
             failures.append(result)
             return
         decided.append(result)
+        waiting.clear()
         for other in running - {asyncio.current_task()}:
             other.cancel()  # at once, or a second one could succeed in this loop iteration
 
     try:
-        while (waiting or running) and not decided:
+        while waiting or running:
             if waiting:
                 running.add(start_awaited(attempt(waiting.pop(0))))
-            wait_s = NEXT_ADDRESS_S if waiting else None
+            wait_s = delay_s if waiting else None
             done, running = await asyncio.wait(
                 running, timeout=wait_s, return_when="FIRST_COMPLETED"
             )
             for task in done:
                 if not task.cancelled():
                     task.result()
-    finally:
+    except BaseException:
+        if decided and not isinstance(decided[0], NotSent):
+            close(decided[0])
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-    if decided:
-        return decided[0]
-    return min(failures, key=lambda failure: (failure.permanent, not failure.of_credentials))
+        raise
+    return decided[0] if decided else min(failures, key=_failure_order)
+
+
+def _failure_order(failure: NotSent) -> tuple[bool, ...]:
+    """Sort temporary failures first, and among them those that explain the most."""
+    return failure.permanent, not failure.of_credentials, not failure.refused
 
 
 async def dial_async(
