@@ -185,5 +185,10 @@ async def test_a_sole_founder_is_advised_to_join_once_there_is_another_machine(t
         (advice,) = first.node.board.status().advice
         assert advice.endswith(f"replace --founders with --join {far.address}")
         await first.stop()
+        await first.open(new_cluster=True)
+        await first.enter()
+        (advice,) = first.node.board.status().advice
+        assert advice.endswith(f"replace --new-cluster with --join {far.address}")
+        await first.stop()
         await first.join(near)
         assert first.node.board.status().advice == []

@@ -49,6 +49,7 @@ class Site:
         cluster: str = CLUSTER_NAME,
         rejoin: bool = False,
         restored: bool = False,
+        new_cluster: bool = False,
     ) -> None:
         """Listen, without looking for the cluster yet."""
         self._disk = DataDir.open(self.directory)
@@ -68,6 +69,7 @@ class Site:
             replaces=replaces,
             rejoin=rejoin,
             restored=restored,
+            new_cluster=new_cluster,
         )
         self._running = self.startup = Startup(
             *(self.member, entry, store.engine, store.commit, lambda _: None),
