@@ -1,0 +1,1 @@
+"""The cost of calls as a cluster grows: `make bench NAME=growth`. Linux only."""
