@@ -176,6 +176,8 @@ class Steps:
         lock = ["--require-hashes", "--find-links", str(packages), "-r"]
         _output(*install, *lock, str(self._folder / "requirements.lock"))
         _output(*install, str(wheel), str(pip))
+        # Otherwise a power failure could leave empty files in a release that counts as complete.
+        _output("sync", "-f", str(home))
         (home / "complete").touch()
 
     def _new_settings(self) -> str:
@@ -261,7 +263,10 @@ class Steps:
             file.parent.mkdir(parents=True, exist_ok=True)
             new = file.with_name(f".{file.name}.new")
             new.touch(mode=0o600)
-            new.write_bytes(content)
+            with new.open("wb") as stream:
+                stream.write(content)
+                stream.flush()
+                os.fsync(stream.fileno())
             shutil.chown(new, "root", group)
             new.chmod(mode)
             new.replace(file)
