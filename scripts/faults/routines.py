@@ -76,7 +76,8 @@ def restart_all(site: Site, release: Path | None = None) -> str:
         site.cluster.wait_ready(READY_TIMEOUT_S)
         if release is not None:
             site.kvstore("rebalance", "--wait")
-        if UNDER_WAY in site.until("no problems", "status"):
+        _wait_until_any_can_stop(site)
+        if UNDER_WAY in site.until(node.address, "status"):
             said = UNDER_WAY
     return said
 
@@ -125,7 +126,7 @@ def move_one(site: Site) -> None:
     site.install(node)
     site.cluster.start_node(node)
     site.until(node.address, "status")
-    site.until("no problems", "status")
+    _wait_until_any_can_stop(site)
     site.check_script(noted)
 
 
@@ -188,8 +189,8 @@ def cut_for_long(site: Site) -> str:
         time.sleep(POLL_S)
     for link in links:
         site.network.find(*link)
-    site.until("no problems", "status")
-    return f"{said}; no problems {time.monotonic() - end:.0f} s after the cut"
+    _wait_until_any_can_stop(site)
+    return f"{said}; can-stop says yes {time.monotonic() - end:.0f} s after the cut"
 
 
 def wrong_clock(site: Site) -> str:
@@ -222,6 +223,12 @@ def new_addresses(site: Site) -> None:
     for node in site.cluster.nodes:
         site.cluster.start_node(node)
     site.cluster.wait_ready(READY_TIMEOUT_S)
+
+
+def _wait_until_any_can_stop(site: Site) -> None:
+    """Wait until all nodes have caught up. The status may list a slow disk as a problem forever."""
+    for node in site.cluster.nodes:
+        site.until("yes", "can-stop", node.name)
 
 
 def _empty(directory: Path) -> None:
