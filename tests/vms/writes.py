@@ -1,0 +1,76 @@
+"""A client that writes during a step, and the check that no acknowledged write is lost.
+
+Unlike `scripts.faults.load`, it is light enough for emulated nodes, and never overwrites a key, so
+that a later write cannot hide a lost one. Each acknowledged key is appended to a file, the ledger.
+So each step also checks the writes of all earlier steps, even those of an earlier command.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import uuid
+from pathlib import Path
+from typing import Final, Self
+
+import kvstore
+from tests.support.waiting import wait_for
+from tests.vms.terminal import WAIT_S
+
+_TIMEOUT_S: Final = 120
+"""In real time, because the client runs outside the guests and their slow timers."""
+_REST_S: Final = 0.5
+_WRITES_MIN: Final = 20
+"""Before and after the step, which shows that the cluster works."""
+_READ_KEYS: Final = 200
+
+
+class Writer:
+    """A context manager that writes new keys to the cluster that the environment names."""
+
+    def __init__(self, ledger: Path) -> None:
+        self.acknowledged = 0
+        self.longest_s = 0.0
+        self.errors: list[str] = []
+        self._ledger = ledger
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._write, daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopping.set()
+        self._thread.join()
+
+    def wait_for_writes(self) -> None:
+        wanted = self.acknowledged + _WRITES_MIN
+
+        def is_done() -> bool:
+            assert self._thread.is_alive(), "the client has crashed"
+            return self.acknowledged >= wanted
+
+        wait_for(is_done, "writes are acknowledged", WAIT_S)
+
+    def _write(self) -> None:
+        with kvstore.connect(timeout=_TIMEOUT_S) as db, self._ledger.open("a") as ledger:
+            while not self._stopping.wait(_REST_S):
+                key, begin = uuid.uuid4().hex, time.monotonic()
+                try:
+                    db.put(key, key)
+                except (kvstore.Unavailable, kvstore.OutcomeUnknown) as error:
+                    self.errors.append(f"{time.strftime('%T')} {error!r}")
+                else:
+                    print(key, file=ledger, flush=True)
+                    self.acknowledged += 1
+                self.longest_s = max(self.longest_s, time.monotonic() - begin)
+
+
+def lost(db: kvstore.Client, ledger: Path) -> list[str]:
+    """Return the keys of the ledger that are missing or have a wrong value."""
+    keys = ledger.read_text().split()
+    found = {}
+    for start in range(0, len(keys), _READ_KEYS):
+        found |= db.get_many(keys[start : start + _READ_KEYS])
+    return [key for key in keys if found.get(key) != key]
