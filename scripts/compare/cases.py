@@ -34,7 +34,7 @@ YCSB_TASKS: Final = 32
 YCSB_VALUE_BYTES: Final = 1_000
 PUTS_A_SECOND: Final = 200
 GETS_A_SECOND: Final = 500
-"""Calls at a rate that every store can serve without a queue."""
+"""Calls at a rate that is far below the highest rate of each store, except MongoDB's."""
 
 
 @dataclass(frozen=True)

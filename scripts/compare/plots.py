@@ -49,12 +49,15 @@ def draw(samples: Sequence[Sample], cases: Sequence[Case], out: Path, stem: str)
         figure = matplotlib.figure.Figure(figsize=size, layout="constrained")
         axes = figure.add_subplot()
         for place, case in enumerate(shown):
+            if place % 2:
+                axes.axhspan(place - 0.5, place + 0.5, color="#f2f4f6", zorder=0)
             there = [name for name in names if by[case, name]]
             for number, name in enumerate(there):
                 height = BAR / len(there)
                 middle = place + BAR / 2 - height * (number + 0.5)
                 drawer(axes, middle, height, COLOURS[name], by[case, name])
         axes.set_yticks(range(len(shown)), shown)
+        axes.set_ylim(-0.5, len(shown) - 0.5)
         axes.set_xscale("log")
         axes.grid(axis="x", which="both", alpha=0.25)
         axes.set_axisbelow(True)

@@ -51,7 +51,7 @@ how many times better ringkv is.
 - In *one-tag*, the keys share a tag, so ringkv has them in one slot.
 - *http* uses wrk with 32 connections.
 - *half-peak* loads each store with half of its own highest rate, and *a-second* gives all stores
-  the same light load. For these two, the ratio compares the p99 latency.
+  the same rate. For these two, the ratio compares the p99 latency.
 """
 YCSB_LEGEND: Final = """\
 Rates are operations a second. A few keys get most calls, and the data fits into memory. Unlike
