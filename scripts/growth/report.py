@@ -74,7 +74,7 @@ def draw(samples: Sequence[Sample], file: Path) -> None:
     workloads = [*dict.fromkeys(sample.workload for sample in samples)]
     smallest = min(len(sample.nodes_us) for sample in samples)
     figure = matplotlib.figure.Figure(figsize=(9, 10), layout="constrained")
-    panels = figure.subplots(ceil(len(workloads) / COLUMNS), COLUMNS, sharex=True, sharey=True)
+    panels = figure.subplots(ceil(len(workloads) / COLUMNS), COLUMNS, sharey=True)
     for workload, axes in zip(workloads, panels.flat, strict=False):
         axes.set_title(workload, fontsize="medium")
         axes.set_xscale("log", base=2)
@@ -84,6 +84,8 @@ def draw(samples: Sequence[Sample], file: Path) -> None:
         axes.spines[["top", "right"]].set_visible(False)
         for cost in (BUSIEST, TOTAL):
             _draw_cost(axes, cost, cost.times(samples)[workload])
+    for unused in panels.flat[len(workloads) :]:
+        unused.remove()
     handles, labels = figure.axes[0].get_legend_handles_labels()
     figure.legend(handles, labels, ncols=4, loc="outside upper center", frameon=False)
     figure.supxlabel("nodes", fontsize="medium")

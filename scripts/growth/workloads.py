@@ -100,9 +100,8 @@ WORKLOADS: Final = (
     Workload("sorted page, 16 callers", _sorted_page, calls=64, callers=16),
     Workload("put, 150 a second", _put, calls=150, per_second=150),
     Workload("put, 64 callers", _put, calls=800),
-    Workload("put, 1,024 callers", _put, calls=4_000, callers=1_024),
     Workload("put_many, 1 caller", _put_many, calls=12, callers=1),
-    Workload("put_many, 16 callers", _put_many, calls=48, callers=16),
+    Workload("put_many, 4 callers", _put_many, calls=24, callers=4),
     Workload("transfer, 32 callers", _transfer, calls=128, callers=32),
 )
 """Reads come first, so that they are not charged for the background work that follows writes."""
