@@ -30,6 +30,9 @@ LABS: Final = ROOT / "var" / "vms"
 BUILT: Final = ROOT / "build" / "vms"
 """What `tests.vms.disk` builds."""
 
+TIMEOUT_S: Final = 120
+"""For the client and the commands, which run outside the guests and their slow timers."""
+
 BRIDGE: Final = "guests"
 HOST_ADDRESS: Final = "10.0.0.254"
 GUESTS_MAX: Final = 9
@@ -165,6 +168,7 @@ class Lab:
             "HOME": str(self.folder),
             "PATH": ":".join([*map(str, programs), os.environ["PATH"]]),
             "TERM": os.environ.get("TERM", "dumb"),
+            "KVSTORE_TIMEOUT": str(TIMEOUT_S),
             "PIP_NO_INDEX": "1",
             "PIP_FIND_LINKS": (BUILT / "wheels").as_uri(),
             "AWS_EC2_METADATA_DISABLED": "true",

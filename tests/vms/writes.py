@@ -15,10 +15,9 @@ from typing import Final, Self
 
 import kvstore
 from tests.support.waiting import wait_for
+from tests.vms.lab import TIMEOUT_S
 from tests.vms.terminal import WAIT_S
 
-_TIMEOUT_S: Final = 120
-"""In real time, because the client runs outside the guests and their slow timers."""
 _REST_S: Final = 0.5
 _WRITES_MIN: Final = 20
 """Before and after the step, which shows that the cluster works."""
@@ -54,7 +53,7 @@ class Writer:
         wait_for(is_done, "writes are acknowledged", WAIT_S)
 
     def _write(self) -> None:
-        with kvstore.connect(timeout=_TIMEOUT_S) as db, self._ledger.open("a") as ledger:
+        with kvstore.connect(timeout=TIMEOUT_S) as db, self._ledger.open("a") as ledger:
             while not self._stopping.wait(_REST_S):
                 key, begin = uuid.uuid4().hex, time.monotonic()
                 try:
