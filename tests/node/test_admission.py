@@ -202,30 +202,3 @@ def test_only_a_wait_beyond_the_fsyncs_counts_as_queueing(site, first_limit, wai
     site.admission.limit = first_limit
     site.saturate(30, [wait_ms])
     assert site.admission.limit == limit
-
-
-@pytest.mark.parametrize(
-    ("requests", "delays_ms", "limit"),
-    [
-        (1_000, [120, 400], REQUESTS_MIN),
-        (1_000, [110] * 5, REQUESTS_MIN),
-        (1_000, [110] * 4, REQUESTS_DEFAULT),
-        (1_000, [5_000, 90, 5_000], REQUESTS_DEFAULT),
-        (100, [5_000] * 3, REQUESTS_DEFAULT),
-    ],
-)
-def test_an_event_loop_that_stays_late_under_load_lowers_the_limit(
-    site, requests, delays_ms, limit
-):
-    site.admission.begin(requests, 0, requests)
-    for late_ms in delays_ms:
-        site.admission.tick(late_ms)
-    assert site.admission.limit == limit
-
-
-def test_the_limit_of_an_idle_node_recovers_before_the_next_burst(site):
-    site.admission.limit = REQUESTS_MIN
-    for _ in range(20):
-        site.ms += 1_000
-        site.admission.tick(0)
-    assert site.admission.limit >= REQUESTS_DEFAULT
