@@ -16,7 +16,7 @@ from unittest.mock import patch
 from kvstore.cluster.replication.messages import Chunk, Install, Pulled
 from kvstore.cluster.replication.slow_nodes import OUTLIER_SYNC_MS
 from kvstore.cluster.slot_table import SlotTable
-from kvstore.errors import KVError
+from kvstore.errors import KVError, OutcomeUnknown
 from tests.simulation.faults import COPIES_MIN
 from tests.simulation.plan import rng_of
 from tests.simulation.process_loop import Violation
@@ -136,4 +136,11 @@ class Slowness:
     async def _write_ballast(self) -> None:
         client = self._world.callers[0].client
         for number in range(VALUES):
-            await client.put(f"{BALLAST_PREFIX}{number}", bytes(VALUE_BYTES), timeout=30)
+            key = f"{BALLAST_PREFIX}{number}"
+            try:
+                await client.put(key, bytes(VALUE_BYTES), timeout=30)
+            except OutcomeUnknown as error:
+                # A node has just crashed, and some seeds have key logs of only three entries.
+                if "no longer reaches back" not in str(error):
+                    raise
+                await client.put(key, bytes(VALUE_BYTES), timeout=30)
