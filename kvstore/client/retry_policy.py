@@ -142,8 +142,8 @@ class RetryPolicy:
         """Schedule the retry of a request that has got no answer from the node at `address`."""
         if isinstance(failure, TimedOut):
             self._budget.spend(now)
-            if failure.after_probe:
-                run.silences += 1
+        if not isinstance(failure, NotSent):
+            run.silences += 1
         run.asked = address
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self._chance)
         if isinstance(failure, NotSent) and failure.at_client_limit:
@@ -190,7 +190,8 @@ class CallTimes(msgspec.Struct):
     def patience_s(self, runs: list[Run], attempt_s: float) -> float:
         """Return how long a node may take to answer a probe; infinity if the attempt needs none.
 
-        It doubles with each silence, in case these very requests block the node for that long.
+        It doubles with each attempt that got no answer, in case these very requests block the node
+        or the link for that long.
         """
         doublings = PATIENCE_DOUBLINGS + max(run.silences for run in runs)
         operations = sum(len(run.ops) for run in runs)

@@ -49,7 +49,7 @@ class Run:
         ambiguous: Whether an earlier attempt has ended with an unknown outcome, as after a timeout.
         attempts: The number of attempts so far.
         unknowns: How many attempts a node answered with "outcome unknown".
-        silences: How many attempts have ended because a node did not answer a probe.
+        silences: How many attempts were sent, and got no answer.
         due: When to send the next attempt, on the client's clock.
         node_until: When the server-side timeout of the last attempt expires, on the client's clock.
         asked: The address of the node at which the last attempt failed.

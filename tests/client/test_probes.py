@@ -38,7 +38,7 @@ def transport(monkeypatch):
         yield transport
 
 
-def ask(transport, node, *, timeout_ms=600_000, patience_s=1e6):
+def ask(transport, node, *, timeout_ms=600_000, patience_s=1e6, waits_for_turn=False):
     request = Request(
         id=1,
         client=1,
@@ -49,17 +49,18 @@ def ask(transport, node, *, timeout_ms=600_000, patience_s=1e6):
         ops=[Get(b"k")],
         seen=[],
     )
-    send = Send(node.addresses[0], request, patience_s=patience_s)
+    send = Send(node.addresses[0], request, waits_for_turn, patience_s=patience_s)
     deadline = sockets.monotonic() + WAIT_S
     (reply,) = transport.exchange([send], deadline)
     assert sockets.monotonic() < deadline
     return reply
 
 
-def test_a_node_that_stops_answering_probes_is_silent(transport):
+@pytest.mark.parametrize("waits_for_turn", [False, True])
+def test_a_node_that_stops_answering_probes_is_silent(transport, waits_for_turn):
     unrelated = Response(99, [], {})
     with QuietNode(table(), unrelated) as node:
-        assert ask(transport, node, patience_s=5).after_probe
+        assert ask(transport, node, patience_s=5, waits_for_turn=waits_for_turn).after_probe
         assert node.route_queries <= 2
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from math import inf
 
 import pytest
 
-from kvstore.client import many
-from kvstore.client.exchange import Broken
+from kvstore.client import flows, many
+from kvstore.client.exchange import Broken, TimedOut
 from kvstore.cluster.operations import NODE_OVERLOADED, Code, Deleted, Done, Failed
 from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure
 from tests.simulation import planted_retries
@@ -58,6 +59,14 @@ def test_a_full_disk_costs_a_credit_for_each_key():
     with suppress(PartialFailure):
         bench.run(delete, [DISK_FULL] * 500, *[DISK_FULL] * 100)
     assert [len(request.ops) for request in bench.requests()[:2]] == [500, 1]
+
+
+@pytest.mark.parametrize(("reply", "has_probes"), [(QUEUE_FULL, True), (TimedOut("silent"), False)])
+def test_attempts_that_grow_without_any_answer_have_no_probes(reply, has_probes):
+    """A probe would wait behind a large value that a proxy has buffered."""
+    bench = Bench()
+    bench.run(flows.put(bench.core, bench.time + 600, "k", 1), *[reply] * 4, Done(NEWER))
+    assert any(send.patience_s < inf for send in bench.sent) == has_probes
 
 
 def test_one_credit_keeps_attempts_short():

@@ -42,13 +42,9 @@ class Probes:
         elif self.is_unanswered:
             self.silent_s += CHECK_INTERVAL_S
         elif requests < CONNECTION_REQUESTS_IN_FLIGHT_MAX:  # otherwise the node has stopped reading
-            return self.begin()
+            self.is_unanswered = True
+            return self._query
         return None
-
-    def begin(self) -> RouteQuery:
-        """Return a probe, which the caller must send."""
-        self.is_unanswered = True
-        return self._query
 
     def note_answer(self, routes: Routes) -> None:
         """Record the answer to a probe. The next one asks only for the changes since."""
