@@ -35,7 +35,7 @@ BATCH_KEYS: Final = 20
 
 BURST_TIMEOUT_S: Final = 60
 BURST_THREADS: Final = 768
-HTTP_WRITERS: Final = 500
+HTTP_WRITERS: Final = 2_500
 KEYS_PER_CALL: Final = 3_000
 
 Figures = dict[str, float]

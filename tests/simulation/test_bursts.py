@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
 
 import pytest
@@ -110,6 +111,33 @@ def test_a_burst_finishes_if_an_fsync_takes_longer_than_a_first_attempt():
     site = Site(nodes=1)
     site.db._core._budget.credits = 0  # so the first writes complete, and the node sees their wait
     assert site.finish(site.start_burst(sync_s=0.7)).errors == []
+
+
+def test_a_burst_finishes_across_short_pauses_of_its_node():
+    site = Site(nodes=1)
+    burst = site.start_burst(count=3_000)
+    for _ in range(2):
+        site.pass_time(0.01)
+        site.machines[0].process.pause()
+        site.pass_time(0.35)
+        site.machines[0].process.resume()
+    assert site.finish(burst).errors == []
+
+
+@pytest.mark.parametrize("size_bytes", [1_000, 10_000])
+def test_a_disk_that_lacks_bandwidth_lowers_the_limit(size_bytes):
+    site = Site(nodes=1)
+    (machine,) = site.machines
+    machine.disk.next_sync_seconds = lambda: machine.node.commit.syncing_bytes / (400 * size_bytes)
+
+    async def put(key):
+        with suppress(KVError):
+            await site.db.put(key, bytes(size_bytes))
+
+    for number in range(2_400):  # twice the disk's bandwidth
+        site.caller.process.spawn(put(f"key:{number}"))
+        site.pass_time(1 / 800)
+    assert machine.node.admission.limit < admission.REQUESTS_DEFAULT / 2
 
 
 def calls_at_a_fault_after_an_overload(fault, nodes=3):

@@ -138,6 +138,23 @@ async def test_the_recent_sync_time_is_that_of_the_last_or_the_running_sync(
         assert commit.recent_sync_s() == sync_s
 
 
+async def test_only_a_sync_of_little_data_measures_the_latency(
+    engine, journal, commit, monkeypatch
+):
+    now_s = 0
+    monkeypatch.setattr("kvstore.storage.group_commit.perf_counter", lambda: now_s)
+    monkeypatch.setattr("kvstore.storage.group_commit.MARK_DELAY_S", WAIT_S)
+    for size_bytes, sync_s, latency_s in ((100, 1, 1), (1_000_000, 9, 1), (100, 2, 2)):
+        journal.events.clear()
+        engine.written_bytes += size_bytes
+        commit.write(a_batch(engine), journal.done("a"))
+        await engine.began()
+        now_s += sync_s
+        engine.sync_may_end.release()
+        await until(lambda: journal.events, "the callback is called")
+        assert commit.latency_s == latency_s
+
+
 async def test_writes_during_a_sync_form_the_next_group_in_order(
     engine: SteppedEngine, journal: Journal, commit: GroupCommit
 ) -> None:
