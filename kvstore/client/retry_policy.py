@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 import msgspec
 
@@ -121,6 +121,8 @@ class RetryPolicy:
                     request_has_credit = is_retried
                 case Retry.CREDIT_PER_OPERATION:
                     is_retried = self._take_credit(now, is_free=progress)
+                case other:
+                    assert_never(other)
             if is_retried:
                 again[offset] = result
         return again
