@@ -53,6 +53,7 @@ def crash(terminal: LabTerminal) -> None:
 
 def compose_down_and_up(terminal: LabTerminal) -> None:
     terminal.on(Guest(1), f"{UP.removesuffix(' up')} down")
+    assert not terminal.on(Guest(1), "podman ps --all --quiet"), "a container is left"
     _up(terminal)
 
 

@@ -72,7 +72,7 @@ def eviction(terminal: LabTerminal) -> None:
 def scale_up(terminal: LabTerminal) -> None:
     add_volumes(terminal, 1)
     _scale(terminal, 4)
-    terminal.paste("kvstore rebalance --wait")
+    terminal.until("kvstore rebalance --wait")
 
 
 def scale_down(terminal: LabTerminal) -> None:
@@ -92,6 +92,7 @@ def lost_volume(terminal: LabTerminal) -> None:
 def lose_cluster(terminal: LabTerminal) -> None:
     """Delete everything except the bucket, as soon as that has the last write."""
     wait_for_backup(terminal, FOLDER)
+    terminal.paste("kubectl logs deployment/ringkv-backup")  # for the terminal's log
     terminal.paste("""
         kubectl delete --filename deploy/kubernetes
         kubectl delete pods --all --now

@@ -8,9 +8,8 @@ from enum import Enum, auto
 
 import click
 
-import kvstore
 from tests.vms.terminal import WAIT_S, LabTerminal
-from tests.vms.writes import Writer, lost
+from tests.vms.writes import Writer, connect, lost
 
 Step = Callable[[LabTerminal], None]
 
@@ -45,7 +44,7 @@ def run(terminal: LabTerminal, step: Step, writes: Writes) -> bool:
         if writes is not Writes.AFTERWARDS:
             step(terminal)
             writer.wait_for_writes()
-    with kvstore.connect(timeout=WAIT_S) as db:
+    with connect(WAIT_S) as db:
         missing = lost(db, terminal.lab.ledger)
     counts = f"{writer.acknowledged} writes, {len(missing)} lost, {len(writer.errors)} failed"
     report(f"{counts}, longest {writer.longest_s:.1f} s")

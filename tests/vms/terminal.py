@@ -45,12 +45,13 @@ class LabTerminal(Terminal):
         """Run a script in a guest, and return its output."""
         return self.paste(shlex.join(["ssh", "-n", guest.address, f"set -e; {script}"]))
 
-    def until(self, command: str) -> None:
-        """Repeat a command until it succeeds."""
+    def until(self, command: str) -> str:
+        """Repeat a command until it succeeds, and return its output."""
         deadline = time.monotonic() + WAIT_S
         while (done := self._run(command)).returncode:
             assert time.monotonic() < deadline, f"{command}\n{done.stdout}{done.stderr}"
             time.sleep(_POLL_S)
+        return done.stdout.partition("\0")[0]
 
     def export(self, **variables: str) -> None:
         """Set variables for the following commands, for the client, and for later steps."""
@@ -61,7 +62,8 @@ class LabTerminal(Terminal):
         """Wait until any one of these nodes could stop, and check that they are the members."""
         for name in names:
             self.until(f"kvstore can-stop {name}")
-        status = json.loads(self.paste("kvstore status --output json || true"))
+        # Any report will do, also one with problems, such as a slow disk.
+        status = json.loads(self.until("(kvstore status --output json || true) | grep ."))
         members = sorted(node["name"] for node in status["nodes"])
         assert members == list(names), members
 

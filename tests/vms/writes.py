@@ -18,14 +18,21 @@ from tests.support.waiting import wait_for
 from tests.vms.lab import TIMEOUT_S
 from tests.vms.terminal import WAIT_S
 
+_CONNECT_TIMEOUT_S: Final = 15
+"""A busy guest needs longer than the default for a TLS handshake."""
 _REST_S: Final = 0.5
 _WRITES_MIN: Final = 20
 """Before and after the step, which shows that the cluster works."""
 _READ_KEYS: Final = 200
 
 
+def connect(timeout_s: float) -> kvstore.Client:
+    """Connect to the cluster that the environment names."""
+    return kvstore.connect(timeout=timeout_s, connect_timeout=_CONNECT_TIMEOUT_S)
+
+
 class Writer:
-    """A context manager that writes new keys to the cluster that the environment names."""
+    """A context manager that writes new keys."""
 
     def __init__(self, ledger: Path) -> None:
         self.acknowledged = 0
@@ -53,7 +60,7 @@ class Writer:
         wait_for(is_done, "writes are acknowledged", WAIT_S)
 
     def _write(self) -> None:
-        with kvstore.connect(timeout=TIMEOUT_S) as db, self._ledger.open("a") as ledger:
+        with connect(TIMEOUT_S) as db, self._ledger.open("a") as ledger:
             while not self._stopping.wait(_REST_S):
                 key, begin = uuid.uuid4().hex, time.monotonic()
                 try:
