@@ -52,6 +52,18 @@ _MODIFIED_MODULUS_S: Final = 1 << 37
 class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
     """An fsspec file system that presents the keys of a cluster as files.
 
+    An open `kv://` file of over 1 MiB can raise `ValueReplaced` once it is replaced. This affects
+    readers that pause for more than 30 seconds or have a read-only token. A file from `models.open`
+    can also raise it once its revision is removed.
+
+    Some appends rewrite the whole file. This happens if the file has at most 64 KiB, if the append
+    exceeds 8 MiB, or once the number of appends reaches the file's size divided by 32 KiB. Between
+    rewrites, a log can take a few times its size on disk.
+
+    A shallow `kv://` listing can cost as much as a full `find`. For `ls`, `glob` and `maxdepth`,
+    each slot returns at least eight keys of a subfolder before skipping the rest, which saves
+    little below about 16 files per slot. `exists` costs a few gets, whatever the folder's size.
+
     Args:
         cluster: The address of the cluster, as for `kvstore.connect`. By default, the environment
             variable ``KVSTORE_URL`` is used.

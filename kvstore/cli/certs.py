@@ -38,6 +38,10 @@ def certs() -> None:
 
     Keep ca.key off the nodes' machines, because it signs new certificates. You can also use your
     company's certificate authority (CA): docs/operate/security.md lists the requirements.
+
+    TLS does not hide traffic patterns. An eavesdropper can see which machines talk to each other,
+    and how much. TLS lowers throughput, by roughly a quarter for single small calls and by half for
+    large downloads.
     """  # noqa: D301 - \b is for click
 
 
@@ -84,6 +88,9 @@ def renew(folder: Path, names: tuple[str, ...]) -> None:
 
     Copy the new files to the nodes' machines, or run scripts/bootstrap_cluster.sh again, which
     copies them. A running node loads them within seconds, without a restart.
+
+    An outdated `admin.crt` is refused, even with a valid token. If it has expired or comes from an
+    old CA, copy `admin.crt` and `admin.key` again, or remove both.
     """
     from kvstore.security.certificates import folders_of_nodes, renew_certificates
 

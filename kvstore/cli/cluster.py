@@ -90,8 +90,11 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
     """Show the cluster on one screen, with its problems and advice.
 
     The column KEYS is the number of keys that a node stores. A key with three copies is counted on
-    three nodes. The number is an estimate until the node has finished counting in the background.
-    FSYNC is the time of the node's last or running fsync, which makes writes durable.
+    three nodes. FSYNC is the time of the node's last or running fsync, which makes writes durable.
+
+    Key counts marked with `~` or "about" are estimates, and may differ between identical copies.
+    Nodes count in the background, and `kvstore status` waits only 0.3 s for them. The key count of
+    a large slot can be minutes old after a few writes.
     """
 
     def show() -> None:

@@ -112,6 +112,7 @@ def doctor(url: str, timeout: float, output: str, directory: Path) -> int:
     """Check the cluster and this machine, and suggest how to fix any problems.
 
     -o name lists only the checks that warn or are bad. The exit status is 1 if a check is bad.
+    Other formats also show advice, as checks with the state "advice".
     """
     groups = {
         "cluster": asyncio.run(_cluster(url, timeout)),

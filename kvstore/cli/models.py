@@ -156,6 +156,9 @@ def publish(
     """Store a new revision of the model NAME, and print its number.
 
     FILES is one folder, or one or more files.
+
+    Exclude files that are still being written. For the files that are refused, see Registry.publish
+    in docs/reference/api/models.md.
     """
     source = files[0] if len(files) == 1 else files
     with _registry(url, timeout) as registry, _progress(name) as progress:
@@ -224,6 +227,9 @@ def delete(url: str, timeout: float, name: str, revisions: tuple[int, ...], whol
 
     REVISIONS must not include the current revision, or a revision that has an alias. If model
     replicas still serve a revision, its deletion is postponed, with a warning.
+
+    That protection needs a token that can read the replicas' records; reading
+    model-trial:{NAME} is not enough. See docs/use/serving.md.
     """
     if bool(revisions) == whole:
         raise BadRequest("name the revisions to delete, or write --all for the whole model")
@@ -348,9 +354,10 @@ def download(
 ) -> None:
     """Copy a model revision to this machine, by default the current one, and print the folder.
 
-    With --to, the given folder switches to the new revision atomically. That is not possible if the
-    folder is a mount point, is the working directory, or also has files of your own. Then the
-    revision's files are replaced one by one, and your files are kept.
+    With --to, the given folder switches to the new revision atomically; on macOS and Windows, it is
+    briefly missing. Files are replaced one by one if the folder is a mount point or the working
+    directory, has a read-only parent, or also has files of your own. Your files are kept, because
+    .FOLDER.ringkv next to the folder records which ones were downloaded.
 
     To resume an interrupted download, run the command again.
     """

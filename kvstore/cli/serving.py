@@ -151,6 +151,10 @@ def serve(
     kvstore models serve chat -- vllm serve {model} --host 127.0.0.1 --port {port}
 
     Clients connect to `kvstore models gateway`, not to this process.
+
+    A stopped vLLM can report a truncated answer as `completed`. On `/v1/responses`, vLLM 0.36
+    reports an abort only for gpt-oss models. Give it a --shutdown-timeout, so that it finishes its
+    answers.
     """  # noqa: D301 - \b is for click
     from kvstore.models.index import check_name
     from kvstore.serving.replica.engine import EngineSettings
@@ -283,6 +287,8 @@ def gateway(
     """Run a gateway that offers all served models through an OpenAI-compatible API.
 
     Run as many gateways as you like. Give clients the address http://HOST:PORT/v1.
+
+    For its limits, see docs/reference/limits.md.
     """
     from kvstore.serving.gateway.replies import TimeLimits
     from kvstore.serving.gateway.run import run_gateway

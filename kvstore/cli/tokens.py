@@ -33,6 +33,9 @@ def tokens() -> None:
     A program passes its token in KVSTORE_TOKEN, in the address (kv://TOKEN@HOST), or over HTTP in
     the header 'Authorization: Bearer TOKEN'. These commands need administrator rights: use --certs
     with the admin.crt from `kvstore certs init`, or use a token that was created with --admin.
+
+    Wrong tokens are throttled. After five in a row from one address, further attempts are refused
+    for increasing periods. Valid tokens still work.
     """
 
 
@@ -71,6 +74,9 @@ def create(
     command waits briefly for the new token to reach all nodes.
 
     In --read and --write, an empty PREFIX ("") stands for all keys.
+
+    A write-only token can learn whether a key exists, through a conditional write under its prefix.
+    Refusals outside its prefixes do not reveal this.
     """
     from kvstore.security.tokens import TokenList, create_token
 
@@ -126,7 +132,11 @@ def list_(url: str, timeout: float, output: str) -> None:
 def revoke(url: str, timeout: float, name: str) -> None:
     """Revoke the access token NAME.
 
-    All nodes reject the token within 2 seconds. Open connections that use it are closed.
+    Nodes reject the token within 2 seconds. Open connections that use it are closed.
+
+    An isolated node still accepts a revoked token. It uses the tokens that it knows until it
+    reaches the others, even after a restart. A node that has not loaded any tokens yet asks callers
+    to retry.
     """
     from kvstore.security.tokens import TokenList, revoke_token
 

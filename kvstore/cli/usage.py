@@ -94,6 +94,10 @@ def top(
 
     On a terminal, the table is updated until q or Ctrl-C. Otherwise one 3-second report is printed.
     The rates are estimates from a random sample. A secure cluster requires an admin token.
+
+    `kvstore top` overestimates rarely used keys. While it runs, each node samples up to 512
+    operations a second. Each key of a batch counts once; watches and requests refused on arrival
+    are not counted.
     """
     raw_prefix = checked_prefix(key_argument(prefix))
     # The report names the nodes that fail, so the client's log would only disturb the screen.

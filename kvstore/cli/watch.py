@@ -62,6 +62,8 @@ def watch(
 
     -o json prints one JSON object per line. -o name prints only the keys. -o wide also prints
     versions, and does not shorten values.
+
+    After `kill -9`, --resume can print the last second's changes again.
     """
     with (
         connect(url, timeout) as client,

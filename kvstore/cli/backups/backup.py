@@ -115,6 +115,8 @@ def backup(
 
     A folder can hold many backups, and each new backup copies only data that the folder does not
     have yet. To resume an interrupted backup, run the same command again.
+
+    For the folder's lock and temporary disk space, see docs/reference/backups.md.
     """
     if sum((lists, check, keep is not None)) > 1:
         raise click.UsageError("--keep, --check and --list cannot be combined")

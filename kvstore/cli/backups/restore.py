@@ -99,6 +99,8 @@ def restore(
 
     To resume an interrupted restore, run the same command again. Replace an age in --at with the
     number of the point that it selected.
+
+    For locks, queues and the keys that --exact keeps, see docs/reference/backups.md.
     """
     if yes and not exact:
         raise click.UsageError("--yes requires --exact")

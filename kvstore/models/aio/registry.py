@@ -89,6 +89,20 @@ class AsyncRegistry:
         The revision becomes visible only once it is completely stored. Files and tensors that are
         identical in a recent revision of the model are not sent or stored again.
 
+        Recent means the current and the eight newest revisions, if the token may read them.
+
+        `publish` fails if the size or modification time of any weights changes. Weights are files
+        with names such as `*.pt`, `*.gguf` or `model.json`, and binary files not named like a log
+        (`*.txt`, `*.csv` and `*.jsonl` count as logs). Exclude files that are still being written.
+        A log that changes during `publish` is published as it was at the start, with a warning.
+        Above 1 MiB (or 64 MiB divided by the number of files, if that is less), the file may only
+        be appended to.
+
+        `publish` refuses what a download could not recreate, even with `check=False`. Exclude
+        broken links, sockets, and names that are both a file and a folder. `publish` tolerates a
+        Git LFS pointer or missing shard only if there are other complete weights. For a folder with
+        a `config.json`, these must be in that folder or above it. `check=False` skips this check.
+
         Args:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
             files: The path of a folder or a file, or a list of file paths. It can also be a mapping
@@ -469,6 +483,13 @@ class AsyncRegistry:
         digest is already in the folder, or in the most recently used revision in the cache.
         Processes on one machine share a copy. An interrupted download resumes where it stopped.
 
+        `download` refuses file names that the local system cannot store. Avoid names that Windows
+        forbids, and pairs such as `README.md` and `readme.md`, which collide on macOS.
+
+        The cached copy of a deleted model revision can disappear. A download of that model removes
+        it if it has not been requested for an hour. `hold` prevents this, but only on file systems
+        that support locks.
+
         Args:
             name: The name of the model.
             number: The number of the revision, or an alias; None for the current one.
@@ -498,6 +519,8 @@ class AsyncRegistry:
 
         The protection lasts until the returned `HeldCopy` is closed or garbage-collected. With
         ``with models.hold("digits") as folder:``, it lasts until the end of the block.
+
+        The file system must support locks.
 
         Raises:
             NoSuchRevision: there is no such revision.

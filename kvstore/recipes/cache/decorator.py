@@ -84,6 +84,9 @@ def cached(
     stored, or would not come back exactly as the function returned it, is returned uncached, with
     a warning.
 
+    Under freezegun, `cached` does not store a result with a datetime from the frozen clock. Use
+    time-machine instead.
+
     Args:
         client: A client of the cluster. To cache a blocking function, it must be a blocking client.
             You can also pass a function that returns an open client, such as
