@@ -11,7 +11,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
-from scripts.bootstrap.machines import MachineError
+from scripts.bootstrap.machines import MachineError, complain
 from scripts.bootstrap.options import is_ip_address
 
 if TYPE_CHECKING:
@@ -28,7 +28,13 @@ def listening_host(node: Node, nodes: Sequence[Node], machines: Machines) -> str
     own = _resolve_on(node, node.host, machines)
     if not own or any(map(_is_external, own)):
         return node.host
-    return next(filter(_is_external, _resolve_elsewhere(node, nodes, machines)), node.host)
+    if address := next(filter(_is_external, _resolve_elsewhere(node, nodes, machines)), None):
+        return address
+    complain(
+        f"warning: {node.host} resolves only to {own[0]}, so other machines cannot reach "
+        f"{node.name} or join it. If they should, give that machine by its IP address"
+    )
+    return node.host
 
 
 def _resolve_elsewhere(node: Node, nodes: Sequence[Node], machines: Machines) -> Iterator[str]:
