@@ -28,6 +28,8 @@ class Timing:
     seconds: float
     p50_ms: float
     p99_ms: float
+    untimed_operations: int = 0
+    """Operations before the timed ones, whose CPU time a `Meter` also measures."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,7 @@ class Meter:
     def row(self, name: str, timing: Timing) -> Row:
         """Return the table's row for the phase that has just ended."""
         used_us = [
-            (after_s - before_s) * 1e6 / timing.operations
+            (after_s - before_s) * 1e6 / (timing.operations + timing.untimed_operations)
             for before_s, after_s in zip(self._before_s, self._cpu_s(), strict=True)
         ]
         return Row(

@@ -18,6 +18,7 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from functools import cache
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -95,6 +96,7 @@ def at_rate(opened: CallContext, per_second: float, seconds: float) -> Timing:
 
     async def run() -> Timing:
         async with opened as call:
+            await _connect(call, TASKS)
             return await _open(call, per_second, seconds)
 
     return _run(run(), seconds)
@@ -129,6 +131,11 @@ def _run(phase: Coroutine[Any, Any, Timing], seconds: float) -> Timing:
             run_async(asyncio.wait(left))
 
 
+async def _connect(call: Call, tasks: int) -> None:
+    """Make an untimed call for each task, because clients connect on first use."""
+    await asyncio.gather(*(call() for _ in range(tasks)))
+
+
 async def _closed(call: Call, seconds: float, tasks: int) -> Timing:
     latencies_s: list[float] = []
     clock = time.perf_counter
@@ -141,10 +148,10 @@ async def _closed(call: Call, seconds: float, tasks: int) -> Timing:
             now = clock()
             latencies_s.append(now - before)
 
-    await asyncio.gather(*(call() for _ in range(tasks)))  # connects; not timed
+    await _connect(call, tasks)
     begun = clock()
     await asyncio.gather(*(work(begun + seconds) for _ in range(tasks)))
-    return timing_of(latencies_s, clock() - begun)
+    return replace(timing_of(latencies_s, clock() - begun), untimed_operations=tasks)
 
 
 async def _open(call: Call, per_second: float, seconds: float) -> Timing:

@@ -165,6 +165,10 @@ async def _book(flight: str, seat: str, connection: Any) -> None:
 def _one_caller(call: LoadCall, keys_per_call: int = 1) -> Phase:
     def phase(load: Load, seconds: float) -> Timing:
         timing = tasks_phase(call, tasks=1)(load, seconds)
-        return replace(timing, operations=timing.operations * keys_per_call)
+        return replace(
+            timing,
+            operations=timing.operations * keys_per_call,
+            untimed_operations=timing.untimed_operations * keys_per_call,
+        )
 
     return phase

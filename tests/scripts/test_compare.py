@@ -15,8 +15,8 @@ from threading import Event
 import pytest
 from click.testing import CliRunner
 
-from scripts.common.figures import Timing
-from scripts.common.loops import PhaseFailed, in_tasks, run_async
+from scripts.common.figures import Meter, Timing
+from scripts.common.loops import PhaseFailed, at_rate, in_tasks, run_async
 from scripts.common.machine import Machine
 from scripts.common.page import with_markdown
 from scripts.compare import faults, ycsb
@@ -453,3 +453,26 @@ def test_a_phase_leaves_the_tasks_of_connected_clients_running() -> None:
     assert in_tasks(nullcontext(lambda: asyncio.sleep(0)), seconds=0, tasks=1).operations == 1
     closed.set()
     assert run_async(monitor)
+
+
+def test_cpu_time_is_divided_by_the_untimed_calls_too(monkeypatch) -> None:
+    used_s = []
+    monkeypatch.setattr("scripts.common.figures.cpu_s", lambda _: sum(used_s))
+
+    async def call():
+        used_s.append(1)
+
+    meter = Meter([])
+    row = meter.row("get", in_tasks(nullcontext(call), seconds=0, tasks=8))
+    assert (row.operations, row.client_cpu_us) == (1, 1e6)
+
+
+def test_latency_at_a_fixed_rate_leaves_out_connecting(monkeypatch) -> None:
+    now_s = 0.0
+    monkeypatch.setattr("time.perf_counter", lambda: now_s)
+
+    async def call():
+        nonlocal now_s
+        now_s = 1.0  # only the first call takes time
+
+    assert at_rate(nullcontext(call), per_second=1, seconds=1).p99_ms == 0
