@@ -359,7 +359,8 @@ def download(
     directory, has a read-only parent, or also has files of your own. Your files are kept, because
     .FOLDER.ringkv next to the folder records which ones were downloaded.
 
-    To resume an interrupted download, run the command again.
+    To resume an interrupted download, run the command again. For refused file names and how long
+    cached copies stay, see Registry.download in docs/reference/api/models.md.
     """
     with _registry(url, timeout) as registry:
         with _progress(name) as progress:

@@ -405,7 +405,8 @@ class AsyncRegistry:
         """Open the file `path` of a model revision for reading, without downloading all of it.
 
         The file is fetched in chunks, as they are read. `number` is a revision number or an alias;
-        None means the current revision.
+        None means the current revision. Once the revision is removed, reading the file can raise
+        `ValueReplaced`.
 
         Raises:
             FileNotFoundError: the revision has no such file.
