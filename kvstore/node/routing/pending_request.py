@@ -113,7 +113,7 @@ class PendingRequest(msgspec.Struct, eq=False):
     started: set[int] | None = None
     """Operations that may have reached a primary already: they are sent again as retries."""
     has_waited: bool = False
-    """Whether an operation had to wait for a primary, or for a transaction."""
+    """Whether an operation had to wait for a primary or a transaction, or was a duplicate."""
     is_disk_bound: bool = False
     """Whether it has yielded after waits for the disk, so that it is slow even without a queue."""
     leads: dict[int, int] = {}
