@@ -37,8 +37,8 @@ class Site:
 
     def __init__(self) -> None:
         self.ms = 1_000
-        self.commit_ms = 0
-        self.admission = Admission(lambda: self.ms, commit_ms=lambda: self.commit_ms)
+        self.explained_wait_ms = 0
+        self.admission = Admission(lambda: self.ms, explained_wait_ms=lambda: self.explained_wait_ms)
 
     def arrive(self, *ops: Operation, timeout_ms: int = 5_000) -> bool:
         asked = request(*ops, timeout_ms=timeout_ms)
@@ -198,7 +198,7 @@ def test_a_node_does_not_say_whether_a_refused_call_wrote_nothing() -> None:
 @pytest.mark.parametrize("first_limit", [REQUESTS_MIN, REQUESTS_DEFAULT, 2 * REQUESTS_DEFAULT])
 @pytest.mark.parametrize(("wait_ms", "limit"), [(500, REQUESTS_DEFAULT), (501, REQUESTS_MIN)])
 def test_only_a_wait_beyond_the_fsyncs_counts_as_queueing(site, first_limit, wait_ms, limit):
-    site.commit_ms = 400
+    site.explained_wait_ms = 400
     site.admission.limit = first_limit
     site.saturate(30, [wait_ms])
     assert site.admission.limit == limit

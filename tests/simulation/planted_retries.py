@@ -11,7 +11,7 @@ from kvstore.node.node import Node
 
 
 def fsyncs_count_as_queueing(patch):
-    patch.setattr(Node, "_commit_ms", lambda _: 0)
+    patch.setattr(Node, "_explained_wait_ms", lambda _: 0)
 
 
 def no_probes(patch):
