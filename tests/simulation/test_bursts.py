@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import retry
 from kvstore.errors import KVError
+from kvstore.node.ports.dispatcher import Dispatcher
 from kvstore.node.routing import admission
 from tests.simulation import planted_retries
 from tests.simulation.calm_cluster import CalmCluster
@@ -153,6 +154,23 @@ def test_the_quick_answer_to_a_duplicate_is_no_measure_of_the_queue(monkeypatch)
     monkeypatch.setattr(admission.Admission, "end", record)
     assert site.finish(site.start("retried", 1)).errors == []
     assert measured == [0, 0]
+
+
+def test_a_request_is_not_repeated_while_its_node_answers_earlier_ones(monkeypatch):
+    site = Site(nodes=1)
+    (machine,) = site.machines
+    dispatch = Dispatcher.dispatch
+    received = []
+
+    def dispatch_slowly(self, caller, requests):
+        for request in requests:
+            received.append(request)
+            machine.process.call_later(0.3 * len(received), dispatch, self, caller, [request])
+        return []
+
+    monkeypatch.setattr(Dispatcher, "dispatch", dispatch_slowly)
+    assert site.finish(site.start("queued", 8)).errors == []
+    assert len(received) == 8
 
 
 def calls_at_a_fault_after_an_overload(fault, nodes=3):
