@@ -91,7 +91,7 @@ def readme_table(comparison: str, faults: str) -> str:
         if (workload, OURS) in rates
     ]
     if any(LEVEL in cell for row in rows for cell in row):
-        notes.append("*Level* means that neither this store nor the first won every round.")
+        notes.append("*Level* means within noise of the first column.")
     notes += faster_reads(rates)
     if origin(faults) == origin(comparison):  # figures of another release or machine do not fit in
         waits = {key: f"{cell} s" for key, cell in cells(faults, "longest wait s").items()}
@@ -115,15 +115,13 @@ def faster_reads(rates: Cells) -> list[str]:
     """Return sentences on the faster kinds of reads that the table does not show."""
     notes = []
     if repeated := rates.get((REPEATED_PAGE, OURS)):
-        notes.append(
-            f"With 256 slots, each sorted scan reads a new range; repeated ones reach {repeated}."
-        )
+        notes.append(f"With 256 slots, scans read new ranges; repeated ones reach {repeated}.")
     one, many, scans = (
         rates.get((workload, MAJORITY_READS)) for workload in ("get", "get-64-tasks", SORTED_PAGE)
     )
     if one and many and scans:
         notes.append(
-            "MongoDB uses linearizable reads. Its majority reads, which can return old values, "
+            "MongoDB uses linearizable reads. Its possibly stale majority reads "
             f"reach {one} gets for one caller, {many} for 64, and {scans} keys in scans."
         )
     return notes
