@@ -78,7 +78,7 @@ class Guest:
         """Copy the journal and the pods' logs into the lab's folder, if the guest responds."""
         if self._pid_file.exists():
             show = "journalctl; find /var/log -path '*/pods/*.log' -exec tail -vn +1 {} +"
-            with (self._folder / f"{self.name}-journal.log").open("wb") as log:
+            with (self._folder / f"{self.name}-journal.log").open("ab") as log:
                 subprocess.call(["ssh", "-n", self.address, show], stdout=log, stderr=log)
 
     def pause(self) -> None:
