@@ -32,7 +32,7 @@ def listening_host(node: Node, nodes: Sequence[Node], machines: Machines) -> str
         return address
     complain(
         f"warning: {node.host} resolves only to {own[0]}, so other machines cannot reach "
-        f"{node.name} or join it. If they should, give that machine by its IP address"
+        f"{node.name} or join it. If they should, specify that machine by its IP address"
     )
     return node.host
 

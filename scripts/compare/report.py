@@ -28,6 +28,7 @@ The stores of a table are up together. In each round they run a workload one aft
 random order, with the same keys, values and number of clients. Each phase first waits for
 compactions and other background work. A figure is the median of the rounds, with the range in
 brackets. A ratio compares figures of the same round, and says *level* if its range includes 1.
+The last two tables, on very many keys and one large value, have a single run of each store.
 
 *ringkv* has the default of 256 slots (shards). *ringkv-one-slot* has
 [one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL, MongoDB and etcd.
