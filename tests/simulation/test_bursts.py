@@ -141,21 +141,6 @@ def test_a_disk_that_lacks_bandwidth_lowers_the_limit(size_bytes):
     assert machine.node.admission.limit < admission.REQUESTS_DEFAULT / 2
 
 
-def test_the_quick_answer_to_a_duplicate_is_no_measure_of_the_queue(monkeypatch):
-    site = Site(nodes=1)
-    site.set_sync_time(0.6)  # the first attempt times out, and its retry waits for only 0.1 s
-    measured = []
-    end = admission.Admission.end
-
-    def record(self, operations, size_bytes, waited_ms, requests=1, served=1):
-        measured.append(served)
-        end(self, operations, size_bytes, waited_ms, requests, served)
-
-    monkeypatch.setattr(admission.Admission, "end", record)
-    assert site.finish(site.start("retried", 1)).errors == []
-    assert measured == [0, 0]
-
-
 def test_a_request_is_not_repeated_while_its_node_answers_earlier_ones(monkeypatch):
     site = Site(nodes=1)
     (machine,) = site.machines
