@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -141,21 +142,23 @@ def test_a_disk_that_lacks_bandwidth_lowers_the_limit(size_bytes):
     assert machine.node.admission.limit < admission.REQUESTS_DEFAULT / 2
 
 
-def test_a_request_is_not_repeated_while_its_node_answers_earlier_ones(monkeypatch):
-    site = Site(nodes=1)
-    (machine,) = site.machines
+def test_calls_leave_a_node_that_answers_only_a_few_of_them(monkeypatch):
+    site = Site()
+    machine = site.machines[-1]
     dispatch = Dispatcher.dispatch
-    received = []
+    delays_s = itertools.count(0.2, 0.2)
 
     def dispatch_slowly(self, caller, requests):
+        if self is not machine.node.dispatcher or not caller.is_client:
+            return dispatch(self, caller, requests)
         for request in requests:
-            received.append(request)
-            machine.process.call_later(0.3 * len(received), dispatch, self, caller, [request])
+            machine.process.call_later(next(delays_s), dispatch, self, caller, [request])
         return []
 
     monkeypatch.setattr(Dispatcher, "dispatch", dispatch_slowly)
-    assert site.finish(site.start("queued", 8)).errors == []
-    assert len(received) == 8
+    calls = site.finish(site.start("queued", 60))
+    assert calls.errors == []
+    assert retry.ATTEMPT_S < calls.longest_s < 1.2
 
 
 def calls_at_a_fault_after_an_overload(fault, nodes=3):
