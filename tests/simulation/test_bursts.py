@@ -149,7 +149,7 @@ def test_calls_leave_a_node_that_answers_only_a_few_of_them(monkeypatch):
     delays_s = itertools.count(0.2, 0.2)
 
     def dispatch_slowly(self, caller, requests):
-        if self is not machine.node.dispatcher or not caller.is_client:
+        if self._core is not machine.node.core or not caller.is_client:
             return dispatch(self, caller, requests)
         for request in requests:
             machine.process.call_later(next(delays_s), dispatch, self, caller, [request])
