@@ -188,9 +188,9 @@ class Site:
         for _ in range(times):
             self.router.end_tick()
 
-    def pass_time(self, ms: int, late_ms: int = 0) -> None:
+    def pass_time(self, ms: int) -> None:
         self.ms += ms
-        self.router.tick(late_ms)
+        self.router.tick()
         self.router.end_tick()
 
     def respond(self, result: Result) -> None:
@@ -293,38 +293,6 @@ def test_a_forwarded_operation_without_an_answer_has_an_unknown_outcome(site: Si
     (result,) = caller.results
     assert isinstance(result, Failed)
     assert result.code is Code.UNKNOWN
-
-
-def test_a_late_tick_lets_a_running_write_get_its_result(site):
-    site.table.leader = OTHER
-    lost = site.ask(Put(b"a", b"1"))
-    answered = site.ask(Put(b"b", b"1"))
-    site.pass_time(1_200, late_ms=300)
-    site.respond(DONE)
-    assert answered.results == [DONE]
-    assert lost.responses == []
-    site.pass_time(350, late_ms=300)
-    assert lost.results[0].code is Code.UNKNOWN
-    assert site.admission.requests == 0
-
-
-@pytest.mark.parametrize(
-    ("leader", "op"), [(None, Put(b"k", b"1")), (ME, Put(b"k", b"1")), (OTHER, Get(b"k"))]
-)
-def test_a_late_tick_does_not_delay_a_refusal(site, leader, op):
-    site.table.leader = leader
-    site.table.holding = True
-    caller = site.ask(op)
-    site.pass_time(1_200, late_ms=300)
-    assert caller.results[0].code is Code.UNAVAILABLE
-
-
-def test_a_late_tick_does_not_delay_the_results_that_a_batch_has(site):
-    site.table.leader = ME
-    caller = site.ask(Put(b"a", b"1"), Put(b"b", b"1"))
-    site.router.answer(site.table.calls[0].ticket, DONE)
-    site.pass_time(1_200, late_ms=300)
-    assert caller.results[0] == DONE
 
 
 def test_a_held_operation_is_refused_after_its_timeout_and_never_carried_out(site: Site) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import defaultdict
 from functools import partial
 from itertools import count
-from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol, cast
 
@@ -752,7 +751,7 @@ class Router:
             if pending.deadline_ms <= now_ms or not pending.caller.is_open
         ]
         if over:
-            self._fail_unfinished(dict.fromkeys(over), due_ms=now_ms - late_ms)
+            self._fail_unfinished(dict.fromkeys(over))
         self.retry_waiting()
         if self._turns.open:
             self._begin_turns(self._turns.overdue())
@@ -762,7 +761,7 @@ class Router:
     def stop(self) -> None:
         """Fail all pending requests, because this node has stopped serving."""
         if self.pending:
-            self._fail_unfinished(dict.fromkeys(self.pending), due_ms=inf)
+            self._fail_unfinished(dict.fromkeys(self.pending))
 
     def _withdraw_outgoing(self, over: Collection[PendingRequest]) -> set[Ticket]:
         """Remove and return the operations of these requests that are queued for forwarding."""
@@ -774,15 +773,12 @@ class Router:
                 self.outgoing[key] = [ticket for ticket in tickets if ticket not in taken]
         return found
 
-    def _fail_unfinished(self, over: Collection[PendingRequest], due_ms: float) -> None:
+    def _fail_unfinished(self, over: Collection[PendingRequest]) -> None:
         """Fail all unfinished operations of the requests in ``over``, and answer the requests.
 
         A write fails as "unknown" if a primary may have received it. Every other operation fails as
         "unavailable". Operations that are still queued on this node, to wait for a primary or to be
         forwarded, are removed and will never be executed. See rule 4 of `protocol.md`.
-
-        A request whose every outcome would be "unknown" waits for the next tick if its deadline is
-        after ``due_ms``, when this tick was due. A late event loop may not have read its results.
         """
         slots: set[int] = set()
         for pending in over:
@@ -794,22 +790,15 @@ class Router:
         waiting: set[Ticket] = set(self._table.withdraw(slots, lambda ticket: ticket[0] in over))
         waiting.update(self._parked.withdraw(lambda ticket: ticket[0] in over))
         waiting |= self._withdraw_outgoing(over)
-        failed = [
-            pending
-            for pending in over
-            if pending.deadline_ms <= due_ms
-            or not pending.caller.is_open
-            or not _has_only_running_writes(pending, waiting)
-        ]
-        for pending in failed:
+        for pending in over:
             for index, result in enumerate(pending.results):
                 if result is None:
                     ticket = pending, index
                     self._end_large_write(ticket)
-                    never = _is_queued(ticket, waiting) and not pending.is_started(index)
+                    is_waiting = index >= pending.next or index in pending.left or ticket in waiting
+                    never = is_waiting and not pending.is_started(index)
                     pending.put(index, self._timed_out(ticket, never_started=never))
-        if failed:
-            self._finish(failed)
+        self._finish([*over])
 
     def _timed_out(self, ticket: Ticket, *, never_started: bool) -> Failed:
         pending, index = ticket
@@ -841,20 +830,6 @@ class Router:
         else:
             why = f"slot {number} timed out; its primary may be busy or have a slow disk"
         return Failed(Code.UNAVAILABLE, why if is_read else why + _NOT_WRITTEN, retry_after_ms=100)
-
-
-def _is_queued(ticket: Ticket, withdrawn: Collection[Ticket]) -> bool:
-    """Whether an operation is still in the bulk queue, or was `withdrawn` from another queue."""
-    pending, index = ticket
-    return index >= pending.next or index in pending.left or ticket in withdrawn
-
-
-def _has_only_running_writes(pending: PendingRequest, withdrawn: Collection[Ticket]) -> bool:
-    """Whether all operations of a request are writes that have begun, and have no result yet."""
-    return pending.missing == len(pending.results) and not any(
-        type(op) in READS or _is_queued((pending, index), withdrawn)
-        for index, op in enumerate(pending.request.ops)
-    )
 
 
 def _belongs_to_upload(op: Operation) -> bool:
