@@ -33,22 +33,20 @@ class Ticker:
         self._idle_tick_at = self._due
         self.is_resting = False
         """Whether the timer is waiting for its long, idle interval; see `hurry`."""
+        self.late_ms = 0.0
+        """Milliseconds by which the latest tick was behind its schedule."""
 
     @property
     def is_running(self) -> bool:
         """Whether the timer was started."""
         return self._timer is not None
 
-    @property
-    def late_ms(self) -> float:
-        """Milliseconds by which the current tick is behind its schedule."""
-        return 1_000 * (self._loop.time() - self._due)
-
     def run(self) -> None:
         """Run the tick callback now, and schedule its next run."""
         now = self._loop.time()
         if not self.is_running:  # the first call is not late, however long the node has waited
             self._due = now
+        self.late_ms = 1_000 * (now - self._due)
         self._idle_tick_at = now + REST_INTERVAL_S
         try:
             self._tick()

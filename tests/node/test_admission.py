@@ -38,7 +38,9 @@ class Site:
     def __init__(self) -> None:
         self.ms = 1_000
         self.explained_wait_ms = 0
-        self.admission = Admission(lambda: self.ms, explained_wait_ms=lambda: self.explained_wait_ms)
+        self.admission = Admission(
+            lambda: self.ms, explained_wait_ms=lambda: self.explained_wait_ms
+        )
 
     def arrive(self, *ops: Operation, timeout_ms: int = 5_000) -> bool:
         asked = request(*ops, timeout_ms=timeout_ms)

@@ -142,6 +142,35 @@ def test_a_disk_that_lacks_bandwidth_lowers_the_limit(size_bytes):
     assert machine.node.admission.limit < admission.REQUESTS_DEFAULT / 2
 
 
+def starve(site, seconds):
+    """Let the only node run briefly every 0.2 s, while it gets writes."""
+    process = site.machines[0].process
+    for number in range(int(seconds / 0.2)):
+        process.pause()
+        site.start(f"starved-{site.universe.now}-{number}", 20)
+        site.pass_time(0.19)
+        process.resume()
+        site.pass_time(0.01)
+
+
+def test_fsyncs_explain_no_wait_of_a_node_that_lacks_cpu_time():
+    site = Site(nodes=1)
+    site.set_sync_time(0.09)
+    starve(site, seconds=2)
+    assert site.machines[0].node.admission.limit == admission.REQUESTS_MIN
+
+
+def test_a_node_counts_no_keys_while_it_lacks_cpu_time(monkeypatch):
+    site = Site(nodes=1)
+    starve(site, seconds=1)
+    ticks = []
+    monkeypatch.setattr(site.machines[0].node.key_count, "tick", lambda **_: ticks.append(1))
+    starve(site, seconds=2)
+    assert not ticks
+    site.pass_time(2)
+    assert ticks
+
+
 def test_calls_leave_a_node_that_answers_only_a_few_of_them(monkeypatch):
     site = Site()
     machine = site.machines[-1]
@@ -149,7 +178,7 @@ def test_calls_leave_a_node_that_answers_only_a_few_of_them(monkeypatch):
     delays_s = itertools.count(0.2, 0.2)
 
     def dispatch_slowly(self, caller, requests):
-        if self._core is not machine.node.core or not caller.is_client:
+        if self._core is not machine.node.core or not getattr(caller, "is_client", False):
             return dispatch(self, caller, requests)
         for request in requests:
             machine.process.call_later(next(delays_s), dispatch, self, caller, [request])
