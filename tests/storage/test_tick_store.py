@@ -155,3 +155,24 @@ def test_a_drop_writes_nothing_before_its_tick_ends(engine: Engine) -> None:
     store.set_slot(SLOT, b"row")
     engine.write(store.finish_batch())
     assert engine.get(Table.RECORDS, prefix + b"000000") is None
+
+
+@pytest.mark.parametrize(
+    ("change", "sequences"),
+    [
+        (lambda store, prefix: store.apply(prefix, 3, b"entry", ()), [1, 2, 3]),
+        (lambda store, prefix: store.fill(prefix, (), [(3, b"entry")]), [1, 2, 3]),
+        (lambda store, prefix: store.drop_log(prefix, 1, 2), [2]),
+        (lambda store, prefix: store.drop(prefix), []),
+    ],
+)
+def test_reading_a_log_writes_the_batch_only_if_that_log_has_changed(engine, change, sequences):
+    store = TickStore(engine)
+    fill(store, SLOT, 2)
+    fill(store, OTHER, 2)
+    store.flush()
+    prefix = store.prefix(SLOT, 0)
+    change(store, prefix)
+    assert len(store.log_entries(store.prefix(OTHER, 0), 0)) == 2
+    assert store.is_written
+    assert [sequence for sequence, _ in store.log_entries(prefix, 0)] == sequences
