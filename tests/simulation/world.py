@@ -418,7 +418,9 @@ class World:
             table.seeds = table.addresses = running  # all nodes that it knows have left the cluster
         universe.run(universe.now + 2 * TTL_S)  # so that no key expires between two checks
         self._last_look = len(self.history.events)
-        self.call("the last look", last.read_all(self.history.keys()))
+        keys = self.history.keys()
+        for at in range(0, len(keys), 1_000):  # more gets, one by one, can outlast `CLIENTS_S_MAX`
+            self.call("the last look", last.read_all(keys[at : at + 1_000]))
         if self.plan.transactions:
             self.call("the last audit", self.bank.close(self.callers[0].client))
         if self.phantoms.root:
