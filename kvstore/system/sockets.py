@@ -91,12 +91,11 @@ def acknowledged_bytes(sock: socket.socket) -> int:
 def has_left(sock: socket.socket) -> bool:
     """Whether the peer has closed a connection, even if received data is still unread.
 
-    Works only for TCP on Linux. Otherwise this returns False, and the next use of the socket fails.
+    Works only on Linux. Elsewhere this returns False, and the next use of the socket fails.
     """
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
-        with suppress(OSError):  # not TCP, or the socket is closed
-            state: int = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
-            return state != _ESTABLISHED
+        state: int = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
+        return state != _ESTABLISHED
     return False
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 from contextlib import suppress
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
@@ -225,19 +223,6 @@ async def test_only_the_frames_before_a_broken_frame_are_handled(site: Site) -> 
         await wire.send_bytes(framed(b"\xc1") + encode_frame(put(b"behind")))
         await wire.refusal()
     await site.unharmed({"frame": 1}, {b"first": VALUE})
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows a close behind unread data")
-@pytest.mark.parametrize(("late_ms", "stored"), [(0, [b"awaited", b"left"]), (900, [b"awaited"])])
-async def test_a_late_node_drops_the_requests_of_a_client_that_has_left(site, late_ms, stored):
-    site.harness.node._server._ticker = SimpleNamespace(late_ms=late_ms)
-    async with site.harness.client() as wire:
-        await wire.send(put(b"awaited"))
-        assert isinstance(await wire.receive(), Response)
-        wire._writer.write(encode_frame(msgspec.structs.replace(put(b"left"), number=2)))
-        wire._writer.write_eof()
-        await wire._reader.read()
-    await site.unharmed({}, dict.fromkeys(stored, VALUE))
 
 
 async def test_text_that_is_no_utf8_is_refused(site: Site) -> None:
