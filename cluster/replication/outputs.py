@@ -129,8 +129,8 @@ class Outputs(msgspec.Struct):
     alarms: list[Finding] = []
     """Damage found in this tick, which operators must hear about (R18)."""
     waited: list[Ticket] = []
-    """Calls that began to wait for a lock, a pause or a drain. Their delay does not count as
-    overload."""
+    """Calls that began to wait for a lock, a pause or a drain, and writes that the key log answers.
+    Their delay, long or short, says nothing about overload."""
     validations: list[RangeValidation] = []
     finished_keys: list[bytes] = []
     """Keys whose intents were reported as committed in this tick (R26)."""

@@ -142,6 +142,21 @@ def test_a_disk_that_lacks_bandwidth_lowers_the_limit(size_bytes):
     assert machine.node.admission.limit < admission.REQUESTS_DEFAULT / 2
 
 
+def test_the_quick_answer_to_a_duplicate_is_no_measure_of_the_queue(monkeypatch):
+    site = Site(nodes=1)
+    site.set_sync_time(0.6)  # the first attempt times out, and its retry waits for only 0.1 s
+    measured = []
+    end = admission.Admission.end
+
+    def record(self, operations, size_bytes, waited_ms, requests=1, served=1):
+        measured.append(served)
+        end(self, operations, size_bytes, waited_ms, requests, served)
+
+    monkeypatch.setattr(admission.Admission, "end", record)
+    assert site.finish(site.start("retried", 1)).errors == []
+    assert measured == [0, 0]
+
+
 def starve(site, seconds):
     """Let the only node run briefly every 0.2 s, while it gets writes."""
     process = site.machines[0].process

@@ -718,7 +718,7 @@ class Router:
             self._window.note_small(self.now_ms)
 
     def on_waited(self, tickets: Iterable[Ticket]) -> None:
-        """Mark operations as waiting for a transaction, so their delay is not seen as overload."""
+        """Mark operations whose delay does not measure this node's load (`Outputs.waited`)."""
         for pending, _ in tickets:
             pending.has_waited = True
 
