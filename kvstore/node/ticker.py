@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 TICK_INTERVAL_S = 0.05
 REST_INTERVAL_S: Final = 1.0
 
+LATE_MS: Final = 20
+"""Timer delay above which the event loop, or the whole machine, counts as overloaded."""
+
 
 class Ticker:
     """A periodic timer that slows down while the node is idle.
@@ -40,6 +43,11 @@ class Ticker:
     def is_running(self) -> bool:
         """Whether the timer was started."""
         return self._timer is not None
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the latest tick was more than `LATE_MS` behind its schedule."""
+        return self.late_ms > LATE_MS
 
     def run(self) -> None:
         """Run the tick callback now, and schedule its next run."""

@@ -557,8 +557,8 @@ def test_a_late_event_loop_gives_bulk_work_few_slices_a_tick(site: Site) -> None
     site.table.leader = ME
     site.ask(*[Delete(b"k")] * 4 * LATE_SLICES * SLICE_OPERATIONS)
     slices = []
-    for late_ms in (100, 100, 0):
-        site.router.tick(late_ms)
+    for is_late in (True, True, False):
+        site.router.tick(is_late=is_late)
         site.turn()
         slices.append(len(site.table.calls) // SLICE_OPERATIONS)
     assert slices == [1 + LATE_SLICES, 1 + 2 * LATE_SLICES, 4 * LATE_SLICES]

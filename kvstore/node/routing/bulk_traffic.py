@@ -74,9 +74,6 @@ SMALL_PRIORITY_MS: Final = 1_000
 WINDOW_BYTES_DEFAULT: Final = 1_048_576
 WINDOW_BYTES_MAX: Final = 32 * 1_048_576
 
-LATE_MS: Final = 20
-"""Timer delay above which the event loop, or the whole machine, counts as overloaded."""
-
 LATE_SLICES: Final = 16
 """Limit on the slices per timer tick while the event loop lags; enough for two full answers.
 

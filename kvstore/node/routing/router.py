@@ -38,7 +38,6 @@ from kvstore.cluster.replication.slot import Call
 from kvstore.cluster.replication.space import RETRY_AFTER_MS
 from kvstore.node.routing.admission import payload_bytes
 from kvstore.node.routing.bulk_traffic import (
-    LATE_MS,
     LATE_SLICES,
     SLICE_BYTES,
     SLICE_OPERATIONS,
@@ -739,10 +738,10 @@ class Router:
             self._route(reads)
             self._wake()
 
-    def tick(self, late_ms: float = 0.0) -> None:
+    def tick(self, *, is_late: bool = False) -> None:
         """Fail requests that timed out or lost their caller, and retry waiting operations.
 
-        The node's timer calls this. ``late_ms`` is how far that timer is behind its schedule.
+        The node's timer calls this. ``is_late`` says that the timer is behind its schedule.
         """
         now_ms = self.now_ms
         over = [
@@ -755,7 +754,7 @@ class Router:
         self.retry_waiting()
         if self._turns.open:
             self._begin_turns(self._turns.overdue())
-        self._is_late = late_ms > LATE_MS
+        self._is_late = is_late
         self._late_slices = LATE_SLICES
 
     def stop(self) -> None:
