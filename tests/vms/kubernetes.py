@@ -43,7 +43,10 @@ def first_start(terminal: LabTerminal) -> None:
 
 def rollout(terminal: LabTerminal) -> None:
     """Roll out the token of the ``preStop`` hook. Only the readiness probe guards this rollout."""
-    terminal.follow([CREATE_TOKEN, STORE_TOKEN, RESTART])
+    terminal.follow([CREATE_TOKEN, STORE_TOKEN])
+    report = terminal.paste(f"{STATUS_IN_POD} || true", status="status --output json")
+    assert [node["state"] for node in json.loads(report)["nodes"]] == ["alive"] * 3, report
+    terminal.paste(RESTART)
     _wait_for_pods(terminal)
 
 
@@ -72,7 +75,7 @@ def eviction(terminal: LabTerminal) -> None:
 def scale_up(terminal: LabTerminal) -> None:
     add_volumes(terminal, 1)
     _scale(terminal, 4)
-    terminal.until("kvstore rebalance --wait")
+    terminal.paste(STATUS_IN_POD, status="rebalance --wait")
 
 
 def scale_down(terminal: LabTerminal) -> None:
