@@ -75,7 +75,7 @@ def eviction(terminal: LabTerminal) -> None:
 def scale_up(terminal: LabTerminal) -> None:
     add_volumes(terminal, 1)
     _scale(terminal, 4)
-    terminal.paste(STATUS_IN_POD, status="rebalance --wait")
+    terminal.wait_for_moves()
 
 
 def scale_down(terminal: LabTerminal) -> None:

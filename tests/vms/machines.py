@@ -58,7 +58,7 @@ def replace(terminal: LabTerminal) -> None:
     # every file that the script has not flushed itself.
     terminal.on(Guest(2), "sysctl vm.dirty_writeback_centisecs=0")
     terminal.paste(f"{REPLACE} --timeout {WAIT_S}")
-    terminal.paste("kvstore rebalance --wait")
+    terminal.wait_for_moves()
     terminal.wait_for_nodes(*NODES)
 
 

@@ -10,6 +10,7 @@ import subprocess
 import time
 from typing import Final
 
+from kvstore.cli.output import ExitStatus
 from tests.support.pages import Terminal
 from tests.support.paths import ROOT
 from tests.vms.guest import Guest
@@ -45,11 +46,15 @@ class LabTerminal(Terminal):
         """Run a script in a guest, and return its output."""
         return self.paste(shlex.join(["ssh", "-n", guest.address, f"set -e; {script}"]))
 
-    def until(self, command: str) -> str:
-        """Repeat a command until it succeeds, and return its output."""
+    def until(self, command: str, only_after: int | None = None) -> str:
+        """Repeat a command until it succeeds, and return its output.
+
+        With ``only_after``, a failure with any other exit status is final.
+        """
         deadline = time.monotonic() + WAIT_S
         while (done := self._run(command)).returncode:
-            assert time.monotonic() < deadline, f"{command}\n{done.stdout}{done.stderr}"
+            may_repeat = only_after in (None, done.returncode) and time.monotonic() < deadline
+            assert may_repeat, f"{command}\n{done.stdout}{done.stderr}"
             time.sleep(_POLL_S)
         return done.stdout.partition("\0")[0]
 
@@ -57,6 +62,10 @@ class LabTerminal(Terminal):
         """Set variables for the following commands, for the client, and for later steps."""
         self.variables |= variables
         self.lab.export(variables)
+
+    def wait_for_moves(self) -> None:
+        """Wait until all slots have moved. Busy guests can be too slow for the first request."""
+        self.until("kvstore rebalance --wait", only_after=ExitStatus.UNAVAILABLE)
 
     def wait_for_nodes(self, *names: str) -> None:
         """Wait until any one of these nodes could stop, and check that they are the members."""
