@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
+from kvstore.cli import membership
 from kvstore.cli.local.local_cluster import LocalCluster
 from scripts.common.cluster import running
 from tests.support.cluster_processes import (
@@ -135,6 +136,24 @@ def test_a_node_that_stays_dead_is_replaced_automatically(tmp_path: Path) -> Non
             wait_for(lambda: arrived(cluster), "all slots are where they should be")
             assert db.get_many(list(written)) == written
         wait_for(lambda: states_seen_by(cluster, 1)["n4"] == "alive", "gossip has heard of it")
+
+
+@pytest.mark.parametrize("words", ["leave n3 --force", "rebalance --copies 2 --wait"])
+def test_a_command_waits_for_its_change_although_its_node_stops_answering(
+    tmp_path, monkeypatch, words
+):
+    send_change = membership.send_change
+
+    async def send_and_restart(*arguments):
+        topology = await send_change(*arguments)
+        kill(cluster.nodes[0])
+        cluster.start_node(cluster.nodes[0])
+        return topology
+
+    monkeypatch.setattr(membership, "send_change", send_and_restart)
+    with running_cluster(tmp_path, extra=["--slot-count", "8"]) as cluster:
+        done = command(*words.split(), url=cluster.url.partition(",")[0])
+        assert done.returncode == 0, done.stderr
 
 
 def test_plans_and_losses_match_what_happens(tmp_path: Path) -> None:
