@@ -129,8 +129,9 @@ def _wait_until_served(url: str, timeout: float, seconds: float) -> None:
     """
     until = time.monotonic() + seconds
     while True:
+        left_s = max(until - time.monotonic(), ASK_TIMEOUT_S)
         try:
-            report = _status_report(url, timeout)
+            report = _status_report(url, min(timeout, left_s))
         except Unavailable as error:
             why = str(error)
         else:
