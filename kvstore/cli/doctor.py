@@ -260,7 +260,9 @@ def fsync_check(directory: Path) -> Check:
         reason = system_reason(error)
         advice = "give a directory with --dir that the node's user can write to"
         return Check("fsync", "bad", f"cannot write in {directory}: {reason}", advice)
-    found = f"{median_ms:.1f} ms for {FSYNC_BYTES} bytes (median of {FSYNC_SAMPLES})"
+    found = (
+        f"{median_ms:.1f} ms for {FSYNC_BYTES} bytes (median of {FSYNC_SAMPLES}) on this machine"
+    )
     if median_ms > FSYNC_MS_WARN:
         return Check("fsync", "bad" if median_ms > FSYNC_MS_BAD else "warn", found, _SLOW_DISK)
     return Check("fsync", "ok", found)
