@@ -128,10 +128,11 @@ def _wait_until_served(url: str, timeout: float, seconds: float) -> None:
         Unavailable: Some slots are still not served after ``seconds``. The message says why.
     """
     until = time.monotonic() + seconds
+    if not url.startswith(DIRECTORY_SCHEME):  # a silent node must not delay the next poll
+        timeout = min(timeout, ASK_TIMEOUT_S)
     while True:
-        left_s = max(until - time.monotonic(), ASK_TIMEOUT_S)
         try:
-            report = _status_report(url, min(timeout, left_s))
+            report = _status_report(url, timeout)
         except Unavailable as error:
             why = str(error)
         else:
