@@ -29,7 +29,9 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
+from kvstore.cluster import limits
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.replication import writes
 from kvstore.errors import OutcomeUnknown
 from tests.simulation.checkers import Batch, Get, Put
 from tests.simulation.machines import PORT
@@ -121,6 +123,10 @@ class Liveness:
             Violation: a job was not done in time.
         """
         plan, minority = self._plan, self.minority
+        if (speeds := self._world.plan.speeds) and speeds.sync_seconds:
+            # Slots on slow disks always have a write in flight, so the limit of a crowded seed
+            # would admit no transaction.
+            writes.SLOT_OPERATIONS_IN_FLIGHT_MAX = limits.SLOT_OPERATIONS_IN_FLIGHT_MAX
         busy = self._new_caller(300, balanced=self._world.plan.balanced)
         idle, new, watching = (self._new_caller(number) for number in (301, 302, 303))
         self._watch(watching, stop_chance=0.0)

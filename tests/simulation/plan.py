@@ -164,7 +164,7 @@ class Knobs(NamedTuple):
     """Retries after which a primary takes a new ballot (R5)."""
     scrub_bytes_per_s: int
     crowded: bool
-    """`crowded_writes` at a time fill a slot, and clients have no credit for retries."""
+    """One write at a time fills a slot, and clients have no credit for retries."""
     long_logs: bool = True
     """Without them, logs stay short as during an upgrade (R20)."""
     log_entries_min: int = 0
@@ -175,7 +175,6 @@ class Knobs(NamedTuple):
     limits: Limits | None = None
     small_steps: bool = False
     """A merge covers two slots, and a step of a validation reads the log of one slot (R33)."""
-    crowded_writes: int = 1
 
 
 @dataclass(frozen=True)
@@ -342,8 +341,6 @@ def with_speeds(seed: int, plan: Plan) -> Plan:
         # retries, one transaction at a time, a retry that outlives the key log. Slow timers save
         # CPU time in these long runs.
         knobs = plan.knobs._replace(chunk_rows=128, retried=1_024, limits=None, slow=4)
-        # These slots always have a write in flight, so a limit of one would admit no transaction.
-        knobs = knobs._replace(crowded_writes=256)
         plan = replace(plan, knobs=knobs._replace(log_entries=256, log_step=64))
     return replace(plan, speeds=speeds, liveness=plan.liveness or _draw_liveness(rng))
 
