@@ -109,7 +109,7 @@ def top(
     load = Load(raw_prefix, sort)
     asyncio.run(_collect(_rounds(url, timeout, seconds or ROUNDS_DEFAULT), load))
     report = load.report(limit)
-    if not load.has_sample:
+    if not load.sample_counts:
         raise Unavailable("; ".join(["no node sent a sample", *_missing_lines(report.missing)]))
     _print(output, report, _load_lines(report), [row.name for row in report.keys])
 

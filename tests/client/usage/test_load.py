@@ -12,6 +12,7 @@ from kvstore.client.usage.load import LARGE_VALUES, Load, find_owners, sample_no
 from kvstore.cluster.operations import Get
 from kvstore.node.ports.sampler import OPERATIONS_MAX, Sampler
 from kvstore.security.access import Access
+from kvstore.wire.samples import Sample
 from tests.support.cluster_harness import running_cluster
 from tests.support.node_harness import HOST, Wire, running
 from tests.support.waiting import WAIT_S, until
@@ -109,6 +110,14 @@ async def test_a_forwarded_call_counts_once_and_a_stopped_node_is_named(tmp_path
         report = report_of(await async_run_flow(db, sample_nodes))
         assert [each.node for each in report.missing] == ["n3"]
         assert report.keys == []
+
+
+def test_the_report_says_how_many_samples_of_a_slow_node_it_has():
+    load = Load()
+    load.add({"n1": Sample([], 1.0), "n2": "timed out"})
+    load.add({"n1": "timed out", "n2": "timed out"})
+    reasons = [each.reason for each in load.report(20).missing]
+    assert reasons == ["only 1 of its 2 samples arrived (timed out)", "timed out"]
 
 
 async def test_the_bytes_of_a_large_value_count_under_its_key():
