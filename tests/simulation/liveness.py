@@ -29,11 +29,10 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from kvstore.cluster import limits
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.replication import writes
 from kvstore.errors import OutcomeUnknown
 from tests.simulation.checkers import Batch, Get, Put
+from tests.simulation.knobs import admit_transactions_on_slow_disks
 from tests.simulation.machines import PORT
 from tests.simulation.minority import Minority
 from tests.simulation.observer import Observer
@@ -124,9 +123,7 @@ class Liveness:
         """
         plan, minority = self._plan, self.minority
         if (speeds := self._world.plan.speeds) and speeds.sync_seconds:
-            # Slots on slow disks always have a write in flight, so the limit of a crowded seed
-            # would admit no transaction.
-            writes.SLOT_OPERATIONS_IN_FLIGHT_MAX = limits.SLOT_OPERATIONS_IN_FLIGHT_MAX
+            admit_transactions_on_slow_disks()
         busy = self._new_caller(300, balanced=self._world.plan.balanced)
         idle, new, watching = (self._new_caller(number) for number in (301, 302, 303))
         self._watch(watching, stop_chance=0.0)
