@@ -136,7 +136,7 @@ def test_a_change_of_a_machine_includes_nodes_that_have_just_joined(
 ):
     sent = []
 
-    async def send_change(_url, change, _timeout):
+    async def send_change(_nodes, change, _timeout):
         sent.extend(change.changes)
         raise BadRequest("stop here")
 

@@ -23,6 +23,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
+from kvstore.cli.admin import learn_routes
 from kvstore.cli.membership import send_change
 from kvstore.cluster.topology.changes import Leave
 from kvstore.errors import KVError
@@ -415,7 +416,8 @@ class Nemesis:
         deadline = time.monotonic() + HEAL_S
         while True:
             try:
-                await send_change(self._arena.cluster.url, Leave(name), 5.0)
+                routes = await learn_routes(self._arena.cluster.url, 5.0)
+                await send_change(routes.nodes, Leave(name), 5.0)
                 return
             except KVError:
                 if time.monotonic() > deadline:
