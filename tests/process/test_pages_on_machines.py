@@ -58,6 +58,8 @@ def test_upgrading(tmp_path):
             return re.findall(r"\+g(\w{7})", rows)
 
         newest = terminal.paste("git rev-parse HEAD")[:7]
+        # `git pull` needs a branch, which the checkout of a tag lacks.
+        terminal.paste("git branch published && git switch --create site --track published")
         terminal.paste(f"git reset --hard {RELEASE_0_4}")
         terminal.paste(INSTALL)
         old = terminal.paste("ssh 10.0.0.1 readlink /opt/ringkv").strip()
