@@ -1,11 +1,33 @@
-"""The sockets that nodes, replicas and gateways listen on."""
+"""The sockets that nodes, replicas and gateways listen on.
+
+uvloop accepts one connection per file descriptor in each iteration of the event loop (libuv 1.45
+and later). A busy server has few iterations a second, so clients that connect together would time
+out in the listen backlog. Each socket is therefore served through several descriptors.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
+from kvstore.system.event_loops import runs_on_uvloop
 from kvstore.system.sockets import reuse_address
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Iterator
+
+BACKLOG: Final = 1_024
+"""Size of the listen backlog: connections that wait in the kernel to be accepted."""
+
+ACCEPTS_PER_ITERATION: Final = 8
+"""Connections that a socket accepts in one iteration of the event loop.
+
+A higher number would cost file descriptors, and a failed ``accept`` on each for a lone connection.
+"""
 
 
 def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
@@ -38,3 +60,63 @@ def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
             sock.close()
         raise
     return opened
+
+
+def extra_descriptors(sock: socket.socket) -> Iterator[socket.socket]:
+    """Yield the duplicates of a listening socket that the running loop should serve beside it.
+
+    asyncio's own loops need none.
+    """
+    if runs_on_uvloop():
+        for _ in range(ACCEPTS_PER_ITERATION - 1):
+            yield sock.dup()
+
+
+class Listener:
+    """A TCP port whose connections the event loop accepts.
+
+    Args:
+        make: A factory that creates the asyncio protocol for a new connection.
+        context: The TLS context for all connections, or None for plain TCP.
+    """
+
+    def __init__(
+        self, make: Callable[[], asyncio.Protocol], context: ssl.SSLContext | None = None
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        self._create_server = partial(
+            loop.create_server, make, ssl=context, backlog=BACKLOG, start_serving=False
+        )
+        self._servers: list[asyncio.Server] = []
+
+    @property
+    def sockets(self) -> list[socket.socket]:
+        """The bound sockets, followed by their duplicates."""
+        return [sock for server in self._servers for sock in server.sockets]
+
+    async def bind(self, hosts: str | list[str] | None, port: int) -> None:
+        """Bind to ``hosts``, or to all interfaces if None. Connections are refused until `serve`.
+
+        Raises:
+            OSError: a host cannot be resolved, or one of its addresses cannot be bound.
+        """
+        self._servers.append(await self._create_server(hosts, port))
+
+    async def serve(self) -> None:
+        """Start accepting connections.
+
+        Raises:
+            OSError: another program has begun to listen on the port since `bind`.
+        """
+        for bound in self.sockets:
+            with bound.dup() as sock:  # the event loop's own object has no `listen`
+                sock.listen(BACKLOG)  # uvloop would only log that the port is taken
+                for extra in extra_descriptors(sock):
+                    self._servers.append(await self._create_server(sock=extra))
+        for server in self._servers:
+            await server.start_serving()
+
+    def close(self) -> None:
+        """Stop listening. Accepted connections stay open."""
+        for server in self._servers:
+            server.close()

@@ -6,7 +6,7 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
-from kvstore.common.listening import open_sockets
+from kvstore.common.listening import Listener, open_sockets
 from kvstore.errors import SetupError, system_reason
 from kvstore.http.connection import HttpConnection
 from kvstore.security.listener import TlsListener
@@ -64,7 +64,7 @@ class HttpRunner:
     def __init__(self, app: App) -> None:
         self._app = app
         self._connections: set[HttpConnection] = set()
-        self._listener: asyncio.Server | TlsListener | None = None
+        self._listener: Listener | TlsListener | None = None
         self._loop = asyncio.get_running_loop()
         self._next_check = self._loop.call_later(CHECK_INTERVAL_S, self._check_timeouts)
         self.port = 0
@@ -79,9 +79,9 @@ class HttpRunner:
         security = self._app.security
         if security.credentials is None:
             everywhere = host == "::"  # asyncio would listen on IPv6 only
-            self._listener = await self._loop.create_server(
-                self._new_connection, None if everywhere else [host, *aliases], port, backlog=1024
-            )
+            self._listener = Listener(self._new_connection)
+            await self._listener.bind(None if everywhere else [host, *aliases], port)
+            await self._listener.serve()
             self.port = int(self._listener.sockets[0].getsockname()[1])
             return
         sockets = open_sockets(host, port, *aliases)
