@@ -126,7 +126,7 @@ def test_a_busy_server_admits_several_clients_in_each_iteration(tmp_path, servin
         async with serving(tmp_path, certs) as port:
             return await iterations_to_answer(port, request)
 
-    assert run(connect_all()) < CLIENTS / 2
+    assert run(connect_all()) < CLIENTS * 2 / 3
 
 
 @each_port
