@@ -24,10 +24,13 @@ BACKLOG: Final = 1_024
 """Size of the listen backlog: connections that wait in the kernel to be accepted."""
 
 ACCEPTS_PER_ITERATION: Final = 8
-"""Connections that a socket accepts in one iteration of the event loop.
+"""Connections that a socket accepts in one iteration of uvloop.
 
 A higher number would cost file descriptors, and a failed ``accept`` on each for a lone connection.
 """
+
+HANDSHAKES_PER_ITERATION: Final = 2
+"""The same limit where accepting starts a TLS handshake, which delays the connected clients."""
 
 
 def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
@@ -62,13 +65,14 @@ def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
     return opened
 
 
-def extra_descriptors(sock: socket.socket) -> Iterator[socket.socket]:
+def extra_descriptors(sock: socket.socket, *, has_tls: bool) -> Iterator[socket.socket]:
     """Yield the duplicates of a listening socket that the running loop should serve beside it.
 
     asyncio's own loops need none.
     """
     if runs_on_uvloop():
-        for _ in range(ACCEPTS_PER_ITERATION - 1):
+        descriptors = HANDSHAKES_PER_ITERATION if has_tls else ACCEPTS_PER_ITERATION
+        for _ in range(descriptors - 1):
             yield sock.dup()
 
 
@@ -78,15 +82,22 @@ class Listener:
     Args:
         make: A factory that creates the asyncio protocol for a new connection.
         context: The TLS context for all connections, or None for plain TCP.
+        backlog: The size of the listen backlog. asyncio's own loop accepts as many at once.
     """
 
     def __init__(
-        self, make: Callable[[], asyncio.Protocol], context: ssl.SSLContext | None = None
+        self,
+        make: Callable[[], asyncio.Protocol],
+        context: ssl.SSLContext | None = None,
+        *,
+        backlog: int = BACKLOG,
     ) -> None:
         loop = asyncio.get_running_loop()
         self._create_server = partial(
-            loop.create_server, make, ssl=context, backlog=BACKLOG, start_serving=False
+            loop.create_server, make, ssl=context, backlog=backlog, start_serving=False
         )
+        self._backlog = backlog
+        self._has_tls = context is not None
         self._servers: list[asyncio.Server] = []
 
     @property
@@ -106,12 +117,13 @@ class Listener:
         """Start accepting connections.
 
         Raises:
-            OSError: another program has begun to listen on the port since `bind`.
+            OSError: another program has begun to listen on the port since `bind`, or this process
+                has too many open files.
         """
         for bound in self.sockets:
             with bound.dup() as sock:  # the event loop's own object has no `listen`
-                sock.listen(BACKLOG)  # uvloop would only log that the port is taken
-                for extra in extra_descriptors(sock):
+                sock.listen(self._backlog)  # uvloop would only log that the port is taken
+                for extra in extra_descriptors(sock, has_tls=self._has_tls):
                     self._servers.append(await self._create_server(sock=extra))
         for server in self._servers:
             await server.start_serving()

@@ -1,4 +1,4 @@
-"""Every port while many clients connect at once, on the event loop of a real server."""
+"""Every port while many clients connect at once, and while its server stops."""
 
 import asyncio
 import socket
@@ -18,7 +18,6 @@ from kvstore.security.listener import HANDSHAKE_PAUSE_S
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import Credentials, client_context
 from kvstore.serving.ports import Port, listening
-from kvstore.system.event_loops import fast_event_loop
 from tests.support.cluster_harness import running_cluster
 
 HOST = "127.0.0.1"
@@ -42,7 +41,8 @@ async def client_port(folder, certs):
 @asynccontextmanager
 async def http_port(folder, certs):
     async with one_node(folder, certs) as cluster:
-        runner = await start_http(App(cluster.sites[0].node, Metrics(), HttpSettings()), HOST, 0)
+        app = App(cluster.sites[0].node, Metrics(), HttpSettings(head_s_max=0.5))
+        runner = await start_http(app, HOST, 0)
         try:
             yield runner.port
         finally:
@@ -68,9 +68,15 @@ async def model_port(_folder, certs):
 each_port = pytest.mark.parametrize("serving", [client_port, http_port, redis_port, model_port])
 
 
+@pytest.fixture
+def certs(tmp_path):
+    create_authority(tmp_path)
+    create_node_certificate(tmp_path, tmp_path / "certs", [HOST])
+    return tmp_path / "certs"
+
+
 def run(work):
-    with asyncio.Runner(loop_factory=fast_event_loop) as runner:
-        return runner.run(work)
+    return pytest.importorskip("uvloop").run(work())
 
 
 def client_hello(authority):
@@ -113,20 +119,21 @@ def has_answer(client):
 
 
 @each_port
-@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
-def test_a_busy_server_admits_several_clients_in_each_iteration(tmp_path, serving, has_tls):
-    certs, request = None, INVALID_REQUEST
-    if has_tls:
-        certs = tmp_path / "certs"
-        create_authority(tmp_path)
-        create_node_certificate(tmp_path, certs, [HOST])
-        request = client_hello(tmp_path)
+def test_a_busy_server_admits_several_clients_in_each_iteration(tmp_path, serving):
+    async def connect_all():
+        async with serving(tmp_path, None) as port:
+            return await iterations_to_answer(port, INVALID_REQUEST)
 
+    assert CLIENTS / run(connect_all) > 4
+
+
+@each_port
+def test_a_busy_server_starts_about_two_handshakes_in_each_iteration(tmp_path, certs, serving):
     async def connect_all():
         async with serving(tmp_path, certs) as port:
-            return await iterations_to_answer(port, request)
+            return await iterations_to_answer(port, client_hello(tmp_path))
 
-    assert run(connect_all()) < CLIENTS * 2 / 3
+    assert 1.5 < CLIENTS / run(connect_all) < 3
 
 
 @each_port
@@ -137,4 +144,39 @@ def test_a_stopped_server_leaves_no_descriptor_listening(tmp_path, serving):
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((HOST, port)).close()
 
-    run(connect_after_the_stop())
+    run(connect_after_the_stop)
+
+
+@pytest.mark.virtual_time
+async def test_a_handshake_during_the_stop_does_not_prolong_it(tmp_path, certs):
+    async def finish_handshake(_app):
+        await writer.start_tls(client_context(tmp_path), server_hostname=HOST)
+        await asyncio.sleep(0.01)
+
+    app = web.Application()
+    app.on_shutdown.append(finish_handshake)
+    loop = asyncio.get_running_loop()
+    async with listening(app, Port(HOST, 0, certs, grace_s=120)) as url:
+        reader, writer = await asyncio.open_connection(HOST, url.rpartition(":")[2])
+        await asyncio.sleep(0.01)
+        stopped_at = loop.time()
+    assert await reader.read() == b""
+    writer.close()
+    await writer.wait_closed()
+    assert loop.time() - stopped_at < 1
+
+
+@pytest.mark.parametrize("serving", [client_port, http_port])
+async def test_a_node_stops_while_a_refused_tls_client_stays_connected(tmp_path, certs, serving):
+    def be_refused(port):
+        client.connect((HOST, port))
+        client.sendall(b"GET / HTTP/1.1\r\n")  # neither a frame nor a whole request
+        while client.recv(4_096):
+            pass
+
+    with client_context(tmp_path).wrap_socket(socket.socket(), server_hostname=HOST) as client:
+        client.settimeout(20)  # after 30 s, asyncio would close the connection by itself
+        async with serving(tmp_path, certs) as port:
+            await asyncio.to_thread(be_refused, port)
+        after_tls = await asyncio.to_thread(socket.socket.recv, client, 1)
+        assert after_tls == b"", "the node has closed the TCP connection"
