@@ -166,6 +166,34 @@ async def test_a_handshake_during_the_stop_does_not_prolong_it(tmp_path, certs):
     assert loop.time() - stopped_at < 1
 
 
+@pytest.mark.virtual_time
+async def test_a_stopping_server_answers_an_open_request_and_a_late_client(tmp_path, certs):
+    async def answer(request):
+        await asyncio.sleep(float(request.query["work_s"]))
+        return web.Response()
+
+    async def status(port, *, delay_s, work_s):
+        reader, writer = await asyncio.open_connection(HOST, port)
+        await asyncio.sleep(delay_s)
+        await writer.start_tls(client_context(tmp_path), server_hostname=HOST)
+        await asyncio.sleep(delay_s)
+        writer.write(b"GET /?work_s=%d HTTP/1.0\r\n\r\n" % work_s)
+        response = await asyncio.wait_for(reader.read(), 60)
+        writer.close()
+        await writer.wait_closed()
+        return response.partition(b"\r\n")[0]
+
+    app = web.Application()
+    app.router.add_get("/", answer)
+    async with listening(app, Port(HOST, 0, certs, grace_s=120)) as url:
+        port = url.rpartition(":")[2]
+        statuses = asyncio.gather(
+            status(port, delay_s=0, work_s=10), status(port, delay_s=2, work_s=0)
+        )
+        await asyncio.sleep(1)
+    assert await statuses == [b"HTTP/1.0 200 OK"] * 2
+
+
 @pytest.mark.parametrize("serving", [client_port, http_port])
 async def test_a_node_stops_while_a_refused_tls_client_stays_connected(tmp_path, certs, serving):
     def be_refused(port):

@@ -43,6 +43,9 @@ class Socket:
     def set_write_buffer_limits(self, high: int) -> None:
         del high
 
+    def is_closing(self) -> bool:
+        return bool(self.end)
+
     def close(self) -> None:
         self.end = self.end or "closed"
 
