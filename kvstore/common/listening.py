@@ -30,7 +30,7 @@ A higher number would cost file descriptors, and a failed ``accept`` on each for
 """
 
 HANDSHAKES_PER_ITERATION: Final = 2
-"""The lower limit where accepting starts a TLS handshake, which delays the connected clients."""
+"""Replaces `ACCEPTS_PER_ITERATION` for TLS, because handshakes delay the connected clients."""
 
 
 def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
