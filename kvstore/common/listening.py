@@ -2,7 +2,7 @@
 
 uvloop accepts one connection per file descriptor in each iteration of the event loop (libuv 1.45
 and later). A busy server has few iterations a second, so clients that connect together would time
-out in the listen backlog. Each socket is therefore served through several descriptors.
+out in the listen backlog. A socket without TLS is therefore served through several descriptors.
 """
 
 from __future__ import annotations
@@ -28,9 +28,6 @@ ACCEPTS_PER_ITERATION: Final = 8
 
 A higher number would cost file descriptors, and a failed ``accept`` on each for a lone connection.
 """
-
-HANDSHAKES_PER_ITERATION: Final = 2
-"""Replaces `ACCEPTS_PER_ITERATION` for TLS, because handshakes delay the connected clients."""
 
 
 def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
@@ -68,11 +65,11 @@ def open_sockets(host: str, port: int, *aliases: str) -> list[socket.socket]:
 def extra_descriptors(sock: socket.socket, *, has_tls: bool) -> Iterator[socket.socket]:
     """Yield the duplicates of a listening socket that the running loop should serve beside it.
 
-    asyncio's own loops need none.
+    asyncio's own loops need none. A TLS port gets none, because more handshakes at a time would
+    delay its connected clients.
     """
-    if runs_on_uvloop():
-        descriptors = HANDSHAKES_PER_ITERATION if has_tls else ACCEPTS_PER_ITERATION
-        for _ in range(descriptors - 1):
+    if runs_on_uvloop() and not has_tls:
+        for _ in range(ACCEPTS_PER_ITERATION - 1):
             yield sock.dup()
 
 

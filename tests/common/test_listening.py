@@ -128,12 +128,12 @@ def test_a_busy_server_admits_several_clients_in_each_iteration(tmp_path, servin
 
 
 @each_port
-def test_a_busy_server_starts_about_two_handshakes_in_each_iteration(tmp_path, certs, serving):
+def test_a_busy_server_starts_at_most_one_handshake_in_each_iteration(tmp_path, certs, serving):
     async def connect_all():
         async with serving(tmp_path, certs) as port:
             return await iterations_to_answer(port, client_hello(tmp_path))
 
-    assert 1.5 < CLIENTS / run(connect_all) < 3
+    assert CLIENTS / run(connect_all) <= 1
 
 
 @each_port
