@@ -50,6 +50,7 @@ FILES: Final = (
     "tests/recipes/cache/test_cached_runs.py",
     "tests/recipes/test_callbacks.py",
     "tests/recipes/test_in_transactions.py",
+    "tests/recipes/test_job_ends.py",
     "tests/recipes/test_job_transactions.py",
     "tests/recipes/test_names.py",
     "tests/recipes/test_queue.py",
@@ -81,7 +82,7 @@ FILES: Final = (
 )
 """What runs, by its path in the last release."""
 
-PASSED_MIN: Final = 1_020
+PASSED_MIN: Final = 1_040
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
 CORRECTED: Final[dict[str, str]] = {}

@@ -25,6 +25,8 @@ from scripts.common.earlier_release import (
     RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
+    RELEASE_0_9,
+    RELEASES,
     running_from,
 )
 from tests.support.cluster_processes import command_here, kill, leads, make_cluster
@@ -88,6 +90,7 @@ def test_release_0_4_refuses_a_directory_of_this_one_and_changes_nothing(tmp_pat
     [
         (LAST_RELEASE, None),
         (None, LAST_RELEASE),
+        pytest.param(RELEASE_0_9, None, marks=pytest.mark.longest),
         pytest.param(RELEASE_0_8, None, marks=pytest.mark.longest),
         pytest.param(RELEASE_0_7, None, marks=pytest.mark.longest),
         pytest.param(RELEASE_0_6, None, marks=pytest.mark.longest),
@@ -99,7 +102,7 @@ def test_release_0_4_refuses_a_directory_of_this_one_and_changes_nothing(tmp_pat
 )
 def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
     old, new = prefix_for(before, tmp_path), prefix_for(after, tmp_path)
-    has_transactions = (before or after) in (RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, LAST_RELEASE)
+    has_transactions = (before or after) in RELEASES[RELEASES.index(RELEASE_0_6) :]
     # Only a batch of more than 24 slots counts as large (R24).
     transacting, slot_count = ((old, new), 32) if has_transactions else ((), 16)
     cluster = cluster_with(old, tmp_path, slot_count)
