@@ -66,6 +66,11 @@ class CalmCluster:
     def pass_time(self, seconds: float) -> None:
         self.universe.run(self.universe.now + seconds)
 
+    def slow_down_reads(self, seconds: float) -> None:
+        """Let each read of a record block its node for this time."""
+        for machine in self.machines:
+            machine.disk.read_seconds = seconds
+
     def another_caller(self, number: int = 2, *, balanced: bool = False) -> Caller:
         """Return a further client, in a process of its own."""
         network = self.caller.process.network

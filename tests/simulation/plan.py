@@ -63,6 +63,7 @@ LASTING_FAULTS = (
 )
 
 OTHER_COPIES_SHARE = 0.3
+READ_WAITS_SHARE = 0.25
 SLOW_SHARE = 0.15
 SYNCS_A_JOB = 40
 BYTES_A_JOB = 500_000
@@ -210,6 +211,8 @@ class Plan:
     liveness: LivenessPlan | None = None
     copies: int = 3
     speeds: Speeds | None = None
+    read_seconds: float = 0.0
+    """Time for which each read of a record blocks a node."""
 
     def __str__(self) -> str:
         parts = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "faults"]
@@ -343,6 +346,14 @@ def with_speeds(seed: int, plan: Plan) -> Plan:
         knobs = plan.knobs._replace(chunk_rows=128, retried=1_024, limits=None, slow=4)
         plan = replace(plan, knobs=knobs._replace(log_entries=256, log_step=64))
     return replace(plan, speeds=speeds, liveness=plan.liveness or _draw_liveness(rng))
+
+
+def with_read_waits(seed: int, plan: Plan) -> Plan:
+    """In some seeds, let reads wait for the disk, so that a slice ends after nine, two or one."""
+    rng = rng_of(seed, "read waits")
+    if rng.random() >= READ_WAITS_SHARE:
+        return plan
+    return replace(plan, read_seconds=rng.choice((0.0005, 0.0025, 0.005)))
 
 
 def _draw_liveness(rng: Random) -> LivenessPlan:

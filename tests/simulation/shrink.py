@@ -52,6 +52,7 @@ class Shrinker:
         """Leave out what can be left out; stop after `RUNS_MAX` runs."""
         self._try(lambda plan: replace(plan, liveness=None))
         self._try(lambda plan: replace(plan, speeds=None))
+        self._try(lambda plan: replace(plan, read_seconds=0.0))
         self._try(lambda plan: replace(plan, observers=0))
         self._try(lambda plan: replace(plan, transactions=None))
         self._try(_with_reliable_steps)

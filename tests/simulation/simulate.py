@@ -18,7 +18,14 @@ from typing import NamedTuple
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tests.simulation.plan import Plan, draw_whole_plan, with_copies, with_liveness, with_speeds
+from tests.simulation.plan import (
+    Plan,
+    draw_whole_plan,
+    with_copies,
+    with_liveness,
+    with_read_waits,
+    with_speeds,
+)
 from tests.simulation.points import with_points
 from tests.simulation.shrink import Shrinker, run, story
 
@@ -54,7 +61,7 @@ class Summary(NamedTuple):
 def plan_of(seed: int) -> Plan:
     """Return the plan of a seed with all optional parts that it draws."""
     plan = with_copies(seed, with_liveness(seed, draw_whole_plan(seed)))
-    return with_points(seed, with_speeds(seed, plan))
+    return with_points(seed, with_read_waits(seed, with_speeds(seed, plan)))
 
 
 def run_seed(seed: int) -> Summary:

@@ -89,7 +89,7 @@ class World:
         )
         settings = MachineSettings(
             *(SLOT_COUNT, plan.sync_seconds, plan.slow_sync_chance, plan.knobs.scrub_bytes_per_s),
-            *(plan.knobs.log_bytes, plan.knobs.log_minutes, plan.copies),
+            *(plan.knobs.log_bytes, plan.knobs.log_minutes, plan.copies, plan.read_seconds),
         )
         self.machines = [
             Machine(
