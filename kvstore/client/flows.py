@@ -33,6 +33,7 @@ from kvstore.client.outcomes import (
     text_key,
     value_of,
 )
+from kvstore.client.turns import Turn
 from kvstore.client.typed import storable
 from kvstore.cluster.limits import (
     ATOMIC_WRITES_MAX,
@@ -369,23 +370,30 @@ def update(
     ttl: Ttl = KEEP,
     operation_id: str | None = None,
     convert: Converter | None = None,
+    turn: Turn | None = None,
 ) -> Flow[Any]:
-    """Replace a value by ``change(value)``, retrying on conflict. An absent key reads as None."""
+    """Replace a value by ``change(value)``, retrying on conflict. An absent key reads as None.
+
+    If the flow raises or is closed, the caller should release `turn`.
+    """
     if operation_id is not None and (yield from settle(core, deadline, key, operation_id)):
         value = yield from get(core, deadline, key, None, LINEARIZABLE)
         return value if convert is None or value is None else convert(value, key)
     conflicts = Conflicts(core, deadline)
+    turn = turn or Turn(core, deadline)
+    read = _read(core, deadline, key, LINEARIZABLE)
     while True:
         try:
-            value = yield from _try_update(
-                core, deadline, key, change, ttl, conflicts.turn_ms, convert
-            )
+            record = record_of((yield from read), key)
+            value = yield from _try_update(core, deadline, key, change, ttl, record, convert)
         except Unavailable as error:
             conflicts.check_time(error)
             raise
         if value is not None:
+            turn.note_end()
             return value
         yield conflicts.pause(f"update of {shown(key)}")
+        read = turn.acquire(check_key(key), conflicts.turn_ms, deadline)
 
 
 class Conflicts:
@@ -448,15 +456,10 @@ def _try_update(
     key: Key,
     change: Callable[[Any], Any],
     ttl: Ttl,
-    turn_ms: int,
+    record: bytes | None,
     convert: Converter | None,
 ) -> Flow[Any]:
-    """Make one attempt at a read-modify-write; return the new value, or None on a conflict.
-
-    If ``turn_ms`` is not 0, the read queues at the node behind other clients that are updating the
-    key, and then reserves the key for a short time (see `cluster.operations.Get`).
-    """
-    record = record_of((yield from _read(core, deadline, key, LINEARIZABLE, turn_ms)), key)
+    """Change the record that was read and write it; return the new value, or None on a conflict."""
     entry = None if record is None else entry_of(record, key)
     old = None if entry is None else entry.value
     if isinstance(old, LargeValue):
@@ -547,18 +550,11 @@ def is_eventual(consistency: str) -> bool:
     return consistency == "eventual"
 
 
-def _read(
-    core: ClientCore, deadline: float, key: Key, consistency: str, turn_ms: int = 0
-) -> Flow[Outcome]:
-    """Return the generator that reads a key with the given consistency.
-
-    A read-modify-write can pass a non-zero `turn_ms` to avoid conflicts. The read then queues at
-    the primary behind other such reads of the key. Once it is answered, the next read in the queue
-    waits until this caller has written the key, for at most `turn_ms` milliseconds.
-    """
+def _read(core: ClientCore, deadline: float, key: Key, consistency: str) -> Flow[Outcome]:
+    """Return the generator that reads a key with the given consistency."""
     eventual = consistency != LINEARIZABLE and is_eventual(consistency)
     raw_key = check_key(key)
-    return core.execute_one(Get(raw_key, eventual, turn_ms), raw_key, deadline)
+    return core.execute_one(Get(raw_key, eventual), raw_key, deadline)
 
 
 def record_of(outcome: Outcome, key: Key) -> bytes | None:

@@ -14,6 +14,7 @@ import kvstore
 from kvstore.cluster.operations import Absent, Conflict, Done, Get, Put
 from kvstore.node.routing.update_turns import TURN_MS_MAX, UpdateTurns
 from tests.support.node_harness import running
+from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.virtual_time
 
@@ -130,3 +131,36 @@ async def test_threads_that_wait_for_a_turn_leave_connections_to_others() -> Non
 
         with ThreadPoolExecutor(1) as thread:
             assert await asyncio.get_running_loop().run_in_executor(thread, work) == 80
+
+
+@pytest.mark.parametrize("error", [LookupError, KeyboardInterrupt])
+@pytest.mark.parametrize("call", ["update", "transact"])
+async def test_a_blocking_caller_whose_function_raises_gives_up_its_turn(
+    call, error, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvstore.client.turns.RELEASE_S_MAX", WAIT_S)
+
+    def work() -> None:
+        def change(value: int | None) -> int:
+            if turns.open:
+                raise error
+            return rival.incr("k")
+
+        with (
+            kvstore.connect(url, timeout=WAIT_S) as db,
+            kvstore.connect(url, timeout=WAIT_S) as rival,
+        ):
+            calls = {
+                "update": lambda: db.update("k", change),
+                "transact": lambda: db.transact(lambda tx: tx.put("k", change(tx.get("k")))),
+            }
+            with pytest.raises(error):
+                calls[call]()
+
+    async with running() as node:
+        url = f"kv://127.0.0.1:{node.port}"
+        turns = node.node.router._turns
+        turns._now_ms = Clock()  # no turn expires
+        with ThreadPoolExecutor(1) as thread:
+            await asyncio.get_running_loop().run_in_executor(thread, work)
+        assert not turns.open

@@ -53,7 +53,7 @@ from kvstore.node.routing.pending_request import (
     PARTLY_READ,
     PendingRequest,
 )
-from kvstore.node.routing.update_turns import UpdateTurns
+from kvstore.node.routing.update_turns import RELEASED, UpdateTurns
 from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:
@@ -368,6 +368,8 @@ class Router:
         ops = request.ops
         seen = request.seen
         offsets = request.offsets
+        if self._turns.open:
+            tickets = self._without_releases(tickets)
         for ticket in tickets:
             pending, index = ticket
             if pending is not last:
@@ -732,6 +734,18 @@ class Router:
         # coordinating slot, so the turns in its other slots must be ended here.
         if self._turns.open:
             self._begin_turns(self._turns.end(keys))
+
+    def _without_releases(self, tickets: Sequence[Ticket]) -> list[Ticket]:
+        """Answer the releases of turns; return the other operations, and the unblocked reads."""
+        left = []
+        for ticket in tickets:
+            is_release, reads = self._turns.on_arrival(ticket)
+            left += reads
+            if is_release:
+                self.answer(ticket, RELEASED)
+            else:
+                left.append(ticket)
+        return left
 
     def _begin_turns(self, reads: Sequence[Ticket]) -> None:
         if reads:

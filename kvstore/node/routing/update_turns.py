@@ -3,8 +3,17 @@
 `Client.update` reads a key and writes it if no other client did so in between. With many such
 callers on one key, most attempts fail, and the callers that have just succeeded are the first to
 try again, so others starve. A caller that has had a conflict therefore asks for a *turn* with its
-next read. The primary's node answers that read when the previous caller has written the key, or
-when that caller's turn has expired.
+next read. The primary's node answers that read when the previous turn has ended:
+
+- The key has been written.
+- The caller has sent a *release*, a batch of one condition (`client.turns`). That needs no fsync.
+- The timeout of the caller's read is over.
+- The turn has expired.
+
+On slow disks a turn gets an allowance for its fsyncs (rule 37). It gets that in advance, because a
+transaction may commit through another node. But after a turn has expired, the next gets it only
+when a write of the key arrives: up to release 0.10, an update that writes nothing sends no release,
+and a queue of such callers would use up one allowance each.
 
 This is only about fairness. Whether a write succeeds is decided by its condition, as always, so
 nothing depends on these queues: they are lost with the node, and plain writers ignore them.
@@ -12,9 +21,10 @@ nothing depends on these queues: they are lost with the node, and plain writers 
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cluster.operations import Atomic, Check, Deleted, Done, Get, Number
+from kvstore.cluster.operations import READS, Atomic, Check, Conflict, Deleted, Done, Get, Number
 from kvstore.cluster.placement.slots import slots_of
 
 if TYPE_CHECKING:
@@ -26,6 +36,8 @@ if TYPE_CHECKING:
 TURN_MS_MAX: Final = 1_000
 """Maximum duration of a caller's turn to update a key, because the caller may have died."""
 
+RELEASED: Final = Conflict(b"")
+"""The answer to a release that is not executed. Clients ignore it."""
 
 Caller = tuple[int, int]
 """A read's id: client id and operation number.
@@ -34,20 +46,28 @@ A caller that retries, perhaps through another node, keeps its id and its place 
 """
 
 
+@dataclass(slots=True)
 class _Turn:
     """The queue for one contended key: who may update it now, and whose reads are waiting."""
 
-    def __init__(self, caller: Caller, until_ms: int) -> None:
-        self.caller = caller
-        self.until_ms = until_ms
-        self.waiting: dict[Caller, Ticket] = {}
+    caller: Caller
+    deadline_ms: int
+    """When the caller's read would have timed out."""
+    until_ms: int
+    """When the turn expires, without the allowance."""
+    allowance_ms: int
+    waiting: dict[Caller, Ticket]
+
+    @property
+    def end_ms(self) -> int:
+        return min(self.until_ms + self.allowance_ms, self.deadline_ms)
 
 
 class UpdateTurns:
     """Queues callers that contend to read and then write a key, so that none of them starves.
 
-    One caller at a time has the *turn* for a key. The reads of the others wait until that caller
-    has written the key, or its turn has expired. Only the key's primary keeps a queue.
+    One caller at a time has the *turn* for a key. The reads of the others wait until that turn
+    has ended. Only the key's primary keeps a queue.
 
     Args:
         now_ms: Monotonic time in milliseconds.
@@ -75,15 +95,43 @@ class UpdateTurns:
         """
         turn = self.open.get(read.key)
         caller = _caller(ticket)
-        if turn is None or (not turn.waiting and turn.until_ms <= self._now_ms()):
-            self.open[read.key] = _Turn(caller, self._turn_end_ms(read))
+        pending, _ = ticket
+        if turn is None or (not turn.waiting and turn.end_ms <= self._now_ms()):
+            self._begin(ticket, read, waiting={}, has_allowance=True)
             return False
         if caller == turn.caller:
             return False
-        pending, _ = ticket
         pending.has_waited = True
         turn.waiting[caller] = ticket
         return True
+
+    def on_arrival(self, ticket: Ticket) -> tuple[bool, list[Ticket]]:
+        """Handle an operation that is about to be routed.
+
+        Return whether it is only a release, which needs no execution, and the reads that may run.
+        """
+        pending, index = ticket
+        op = pending.request.ops[index]
+        if type(op) is Atomic and len(op.writes) == 1 and type(op.writes[0]) is Check:
+            return self._release(op.writes[0].key, _caller(ticket))
+        for key in _written_keys(op):
+            if turn := self.open.get(key):
+                turn.allowance_ms = self._allowance_ms([key])
+        return False, []
+
+    def _release(self, key: bytes, caller: Caller) -> tuple[bool, list[Ticket]]:
+        turn = self.open.get(key)
+        if turn is None:
+            return False, []
+        if caller == turn.caller:
+            return True, self._pass_turn(key)
+        if caller in turn.waiting:
+            pending, index = turn.waiting.pop(caller)
+            return True, [(pending, index)] if pending.results[index] is None else []
+        # Up to release 0.10, a release shares only the client id with its read. It looks like any
+        # other condition, so it has to be executed.
+        is_same_client = caller[0] == turn.caller[0]
+        return False, self._pass_turn(key) if is_same_client else []
 
     def after(self, ops: Sequence[Operation], results: Sequence[Result]) -> list[Ticket]:
         """Unblock the next waiting `Client.update` caller of each key that ``ops`` have written.
@@ -99,17 +147,11 @@ class UpdateTurns:
 
     def _released_keys(self, op: Operation) -> list[bytes]:
         """Return the keys whose turns end when the successful write ``op`` is answered."""
-        if not isinstance(op, Atomic):
-            return [op.key]  # type: ignore[union-attr]
-        first = op.writes[0].key
-        if len(op.writes) == 1:
-            return [first]  # a lone condition is how a caller gives up its turn
-        # Other conditions only validate a transaction's reads, which may precede its write.
-        keys = [write.key for write in op.writes if type(write) is not Check]
-        if not op.across_slots:
+        keys = _written_keys(op)
+        if not (isinstance(op, Atomic) and op.across_slots):
             return keys
         # The turns in a participant end when that slot finishes the transaction.
-        home, *slots = slots_of([first, *keys], self._slot_count)
+        home, *slots = slots_of([op.writes[0].key, *keys], self._slot_count)
         return [key for key, slot in zip(keys, slots, strict=True) if slot == home]
 
     def end(self, keys: Iterable[bytes]) -> list[Ticket]:
@@ -128,26 +170,45 @@ class UpdateTurns:
         the reads that were waiting for these new turns.
         """
         now_ms = self._now_ms()
-        over = [key for key, turn in self.open.items() if turn.until_ms <= now_ms]
-        return self.end(over)
+        following = []
+        for key, turn in list(self.open.items()):
+            if turn.deadline_ms <= now_ms:
+                following += self._pass_turn(key)
+            elif turn.end_ms <= now_ms:
+                following += self._pass_turn(key, has_allowance=False)
+        return following
 
-    def _pass_turn(self, key: bytes) -> list[Ticket]:
-        turn = self.open[key]
-        while turn.waiting:
-            turn.caller = next(iter(turn.waiting))
-            pending, index = turn.waiting.pop(turn.caller)
+    def _pass_turn(self, key: bytes, *, has_allowance: bool = True) -> list[Ticket]:
+        waiting = self.open.pop(key).waiting
+        while waiting:
+            ticket = waiting.pop(next(iter(waiting)))
+            pending, index = ticket
             if pending.results[index] is None and pending.caller.is_open:
                 read = pending.request.ops[index]
                 assert isinstance(read, Get)
-                turn.until_ms = self._turn_end_ms(read)
                 if pending.deadline_ms >= self._now_ms() + min(read.turn_ms, TURN_MS_MAX) // 4:
                     # otherwise the read would time out before it could use its turn
-                    return [(pending, index)]
-        del self.open[key]
+                    self._begin(ticket, read, waiting, has_allowance=has_allowance)
+                    return [ticket]
         return []
 
-    def _turn_end_ms(self, read: Get) -> int:
-        return self._now_ms() + min(read.turn_ms, TURN_MS_MAX) + self._allowance_ms([read.key])
+    def _begin(
+        self, ticket: Ticket, read: Get, waiting: dict[Caller, Ticket], *, has_allowance: bool
+    ) -> None:
+        pending, _ = ticket
+        self.open[read.key] = _Turn(
+            caller=_caller(ticket),
+            deadline_ms=pending.deadline_ms,
+            until_ms=self._now_ms() + min(read.turn_ms, TURN_MS_MAX),
+            allowance_ms=self._allowance_ms([read.key]) if has_allowance else 0,
+            waiting=waiting,
+        )
+
+
+def _written_keys(op: Operation) -> list[bytes]:
+    if isinstance(op, Atomic):
+        return [write.key for write in op.writes if type(write) is not Check]
+    return [] if type(op) in READS else [op.key]  # type: ignore[union-attr]
 
 
 def _caller(ticket: Ticket) -> Caller:
