@@ -16,6 +16,7 @@ from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.formats.deltas import time_text
 from kvstore.backup.formats.metadata import FORMAT
 from kvstore.backup.history import is_continuous
+from kvstore.backup.nodes import LOST_NODES_ADVICE
 from kvstore.cli.backups.every import Period, PeriodType, log, report_stopped, write_points
 from kvstore.cli.backups.output import PART_OF_A_TRANSACTION, report_damage, warn
 from kvstore.cli.backups.points import check_points, list_points
@@ -197,7 +198,7 @@ def _create_backup(
         click.echo(
             f"kvstore: this backup is partial, because some slots have no {lacking}: `kvstore "
             "status` says why. It does not replace any earlier backup, and is restored only if "
-            "you name it",
+            f"you name it. {LOST_NODES_ADVICE}",
             err=True,
         )
     return done

@@ -310,6 +310,7 @@ def test_a_backup_beside_stopped_slots_saves_the_others(tmp_path, monkeypatch):
         assert done.returncode == 3
         assert "slots have no leader that answers" in done.stderr
         assert "this backup is partial" in done.stderr
+        assert "--data-dir" in done.stderr
         partial = done.stdout.split()[0]
         assert backup_names(LocalFolder(tmp_path / "backups")) == [whole]
         assert "slots are missing" in command_here("backup", "--list", folder).stdout
@@ -324,6 +325,22 @@ def test_a_backup_beside_stopped_slots_saves_the_others(tmp_path, monkeypatch):
         cluster.wait_ready(WAIT_S)
         assert command_here("backup", "--keep", "1", folder, url=cluster.url).returncode == 0
         assert partial not in command_here("backup", "--list", folder).stdout
+
+
+@pytest.mark.long
+def test_the_backup_of_a_survivor_that_leads_no_slot_names_dump(tmp_path, monkeypatch):
+    def give_up(why):
+        if "no leader" in why:
+            monkeypatch.setattr(nodes, "SNAPSHOT_TIMEOUT_S", 0)
+
+    take_snapshot = Nodes.take_snapshot
+    monkeypatch.setattr(Nodes, "take_snapshot", lambda self, _: take_snapshot(self, give_up))
+    with running_cluster(tmp_path / "nodes", 3, ["--slot-count", "1"]) as cluster:
+        for node in cluster.nodes:
+            kill(node)
+        cluster.start_node(cluster.nodes[0])
+        done = command_here("backup", str(tmp_path / "backups"), url=cluster.url)
+    assert "kvstore dump FILE --data-dir" in done.stderr
 
 
 class FullFolder(LocalFolder):
