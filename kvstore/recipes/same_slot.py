@@ -40,18 +40,20 @@ def write_atomically(
 
 def put_atomically(
     core: ClientCore, deadline: float, key: str, value: Any, others: list[Put | Delete]
-) -> Flow[None]:
+) -> Flow[bool]:
     """Store a value of any size together with other writes, if all their conditions are met.
 
-    The keys must share a ``{tag}``. The errors are those of `write_atomically`.
+    Return whether it was stored. The keys must share a ``{tag}``. The errors are those of
+    `write_atomically`.
     """
     if is_large(value):
         upload = Upload(core, key, check_key(key), other_writes=others)
         with suppress(VersionConflict):
             yield from put_bytes(upload, value, deadline - core.now())
-    else:
-        put = put_operation(key, value, ttl=None, if_version=None, content_type="", if_absent=False)
-        yield from write_atomically(core, deadline, [put, *others])
+            return True
+        return False
+    put = put_operation(key, value, ttl=None, if_version=None, content_type="", if_absent=False)
+    return (yield from write_atomically(core, deadline, [put, *others])) is not None
 
 
 class Keys(NamedTuple):

@@ -69,10 +69,12 @@ def test_a_late_worker_finishes_its_job_unless_it_checks(db, checks):
 
 @pytest.mark.parametrize("deletes", [False, True])
 def test_two_programs_retry_a_job_once(queue, dead_value, deletes):
+    queued = []
     for failed in [*queue.failed(), *queue.failed()] * 2:
         if deletes:
             failed.delete()
-        failed.retry()
+        queued.append(failed.retry())
+    assert queued == [True, False, False, False]
     assert drain(queue) == [dead_value]
     assert [*queue.failed()] == []
 
