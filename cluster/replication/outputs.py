@@ -36,6 +36,15 @@ Records = list[bytes | None]
 
 
 @dataclass(slots=True)
+class SnapshotResults:
+    """The answer to a snapshot read: `Found` or `Absent` for each of its first keys (rule 39)."""
+
+    results: list[Result]
+    count: int
+    """How many of these results are known to be from one moment."""
+
+
+@dataclass(slots=True)
 class Redirect:
     """An operation that this node must route again, usually because it no longer leads the slot.
 
@@ -118,7 +127,7 @@ class Outputs(msgspec.Struct):
     after_fsync: defaultdict[NodeId, list[SlotMessage]] = msgspec.field(
         default_factory=_lists_by_node
     )
-    answers: list[tuple[Ticket, Result]] = []
+    answers: list[tuple[Ticket, Result | SnapshotResults]] = []
     found: list[tuple[Ticket, Records | None]] = []
     """Answers to batched gets (`Reads.join_gets`). None means that they must be routed again."""
     redirects: list[Redirect] = []

@@ -18,7 +18,7 @@ from kvstore.cluster.limits import FRAME_BYTES_MAX, REQUEST_OPERATIONS_MAX
 from kvstore.cluster.operations import READS, Atomic, Failed, Get, Operation, Put, Scan
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from kvstore.cluster.operations import Check
 
@@ -56,6 +56,8 @@ class Run:
         why: The error message of the last failure.
         reason: The reason code that belongs to `why`.
         refusals: The errors in the last reply, by the operation's index in this request.
+        on_snapshot: If set, the request asks for a snapshot (rule 39 of `protocol.md`). Called with
+            the number of the first results that a node has read at one moment.
     """
 
     client: int
@@ -77,6 +79,7 @@ class Run:
     why: str = ""
     reason: Reason = Reason.UNAVAILABLE
     refusals: dict[int, Failed] = field(default_factory=dict)
+    on_snapshot: Callable[[int], None] | None = None
 
     def part(self, start: int, stop: int, refusals: dict[int, Failed]) -> Run:
         """Return a request with only the operations at offsets `start` to `stop` (exclusive).
@@ -102,6 +105,7 @@ class Run:
             why=self.why,
             reason=self.reason,
             refusals=refusals,
+            on_snapshot=self.on_snapshot if start == 0 else None,
         )
 
     def with_new_ids(self, client: int, numbers: range, positions: dict[int, bytes]) -> Run:

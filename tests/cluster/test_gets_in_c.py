@@ -22,6 +22,7 @@ from kvstore.cluster.replication.gets import (
 from kvstore.cluster.replication.messages import Confirm, Confirmed
 from kvstore.cluster.replication.slot import Candidate, Primary, Slot
 from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.node.ports.gets import REQUEST_HEADS
 from kvstore.wire.frames import (
     FrameDecoder,
     decode_frame,
@@ -182,6 +183,7 @@ def test_requests_with_one_key_each_are_read_together():
         {"offsets": [1]},
         {"system": True},
         {"confirmed": b"abcd"},
+        {"snapshot": True},
     ],
 )
 def test_other_frames_are_left_to_the_decoder(changes):
@@ -189,6 +191,12 @@ def test_other_frames_are_left_to_the_decoder(changes):
     assert gets_in(encode_frame(request)) is not None
     changed = msgspec.structs.replace(request, **changes)
     assert gets_in(encode_frame(changed)) is None
+
+
+def test_a_request_of_release_0_10_is_read_too():
+    body = msgspec.msgpack.encode([70, 1, 2, 3, False, 4, 0, [Get(b"k")], [], [], False, b""])
+    assert body.startswith(REQUEST_HEADS)
+    assert gets_in(len(body).to_bytes(4, "big") + body) == ([1], [b"k"])
 
 
 def test_a_damaged_frame_is_left_to_the_decoder():

@@ -40,7 +40,7 @@ from kvstore.node.routing.bulk_traffic import (
 from kvstore.node.routing.pending_request import NO_ROOM, PendingRequest
 from kvstore.node.routing.router import Router
 from kvstore.wire.frames import decode_frame, encode_frame
-from kvstore.wire.protocol import Request, Response
+from kvstore.wire.protocol import Request, Response, SnapshotResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -84,6 +84,9 @@ class Table:
     @property
     def work_bytes(self) -> int:
         return self.result_bytes + self.scan_bytes * len(self.calls)
+
+    def prefetch(self, slot, key):
+        return 0
 
     def allowance_ms(self, keys):
         return 0
@@ -745,3 +748,40 @@ def test_a_started_write_that_meets_a_lock_is_repeated_until_its_timeout():
     (failed,) = caller.results
     assert failed.code is Code.UNKNOWN
     assert failed.detail.endswith("key 'a' is locked")
+
+
+def forward_snapshot_read(site: Site) -> PendingRequest:
+    site.table.leader = OTHER
+    request = Request(7, 5, 100, False, 1_000, 0, [Get(b"{t}a"), Get(b"{t}b")], [], snapshot=True)
+    pending = PendingRequest(request, Caller(), 0.0, [None, None], 2)
+    site.router.submit([pending])
+    return pending
+
+
+def test_r39_snapshot_reads_are_forwarded_separately_and_only_the_primary_proves_them(site: Site):
+    marked, unmarked = forward_snapshot_read(site), forward_snapshot_read(site)
+    site.ask(Get(b"{t}c"))
+    first, second, ordinary = [request for _, request in site.sent]
+    assert [first.snapshot, second.snapshot, ordinary.snapshot] == [True, True, False]
+    site.router.on_response(SnapshotResponse(first.id, [Absent()] * 2, {}, count=2))
+    site.router.on_response(Response(second.id, [Absent()] * 2, {}))
+    assert marked.caller.results == unmarked.caller.results == [Absent()] * 2
+    assert (marked.snapshot_count, unmarked.snapshot_count) == (2, 0)
+
+
+def test_r39_a_snapshot_read_is_routed_again_and_refused_as_a_whole(site: Site):
+    pending = forward_snapshot_read(site)
+    site.turn(1)
+    site.respond(REFUSED)
+    site.lead(THIRD)
+    assert [(node, len(request.ops)) for node, request in site.sent] == [(OTHER, 2), (THIRD, 2)]
+    site.respond(FULL)
+    assert pending.caller.results == [FULL, FULL]
+
+
+def test_r39_a_snapshot_that_arrives_after_the_timeout_is_ignored(site: Site):
+    pending = forward_snapshot_read(site)
+    site.turn(1)
+    site.pass_time(1_000)
+    site.respond(Absent())
+    assert [failed.code for failed in pending.caller.results] == [Code.UNAVAILABLE] * 2

@@ -100,18 +100,23 @@ class ModelStore:
     async def refresh(self, tag):
         pass
 
-    def primary_of(self, key):
-        return "primary"
-
     async def take_turn(self, key, turn_ms):
         await self._travel(UNAVAILABLE)
         await self._slot.take_turn(key, turn_ms)
         await self._travel(UNAVAILABLE)
 
     async def read(self, keys):
+        return await self._read_in_slices(keys, slice_keys=snapshots.SNAPSHOT_KEYS_MAX - 1)
+
+    async def read_snapshot(self, keys):
+        if len(keys) > snapshots.SNAPSHOT_KEYS_MAX or self._chance.random() < self.fault_rate:
+            return await self.read(keys), 1
+        return await self._read_in_slices(keys, slice_keys=len(keys)), len(keys)
+
+    async def _read_in_slices(self, keys, slice_keys):
         found = {}
         for at, key in enumerate(sorted(keys)):  # the order of a set differs between processes
-            if at % snapshots.SLICE_RECORDS == 0:
+            if at % slice_keys == 0:
                 await self._travel(UNAVAILABLE)
             found[key] = self._slot.get(key)
         await self._travel(UNAVAILABLE)

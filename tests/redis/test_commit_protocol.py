@@ -209,7 +209,7 @@ async def simulate(seed):
 
 @pytest.fixture
 def model(monkeypatch):
-    monkeypatch.setattr(snapshots, "SLICE_RECORDS", 3)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_KEYS_MAX", 3)
     monkeypatch.setattr(virtual_time, "DELIVERY_S", 0)  # the model has no sockets
     state = random.getstate()
     yield
@@ -236,7 +236,7 @@ async def test_commands_are_atomic_and_end(seeds):
 
 
 def request_is_snapshot(patch):
-    patch.setattr(snapshots, "is_snapshot", lambda *_, **__: True)
+    patch.setattr(snapshots, "are_older", lambda *_: True)
 
 
 def group_skips_validation(patch):

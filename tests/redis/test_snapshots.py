@@ -9,15 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvstore.node.routing import bulk_traffic
-from kvstore.redis.storage import snapshots
-
 pytestmark = pytest.mark.virtual_time
-
-
-def test_the_gateway_knows_the_size_of_a_slice():
-    assert snapshots.SLICE_RECORDS <= bulk_traffic.SLICE_OPERATIONS
-    assert snapshots.SLICE_BYTES <= bulk_traffic.SLICE_BYTES
 
 
 @asynccontextmanager
@@ -83,7 +75,7 @@ async def test_usual_reads_need_one_request(gateways, db):
     names = [f"key:{number}" for number in range(500)]
     await db.mset(dict.fromkeys(names, 0))
     (store,) = gateways.servers[0].gateway.stores
-    read = store.read = AsyncMock(wraps=store.read)
+    read = store.read_snapshot = AsyncMock(wraps=store.read_snapshot)
     batches = store.batches
     await db.mget(names)
     await db.mget([*names[:100], "absent"])

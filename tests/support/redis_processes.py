@@ -8,10 +8,10 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def gateway(url, *options, kill=False):
+def gateway(url, *options, kill=False, prefix=()):
     """Run `kvstore redis`; yields its port. With `kill` it cannot clean up in the end."""
     command = [sys.executable, "-m", "kvstore", "redis", "--url", url, "--port", "0", *options]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([*prefix, *command], stderr=subprocess.PIPE, text=True) as process:
         try:
             ready = process.stderr.readline()
             assert "is ready" in ready, ready

@@ -21,7 +21,7 @@ from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.request_metrics import OPERATIONS, outcome_of
 from kvstore.node.routing.pending_request import PendingRequest
 from kvstore.security.access import NO_RESERVATION, Gate
-from kvstore.wire.protocol import Response
+from kvstore.wire.protocol import Response, SnapshotResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -239,6 +239,10 @@ class Dispatcher:
             if gate is not None:
                 response = gate.answer(response)
                 ops = gate.asked
+            if request.snapshot and pending.snapshot_count and not (gate and gate.refusals):  # R39
+                response = SnapshotResponse(
+                    request.id, response.results, response.leads, pending.snapshot_count
+                )
             if caller in answers:
                 answers[caller].append(response)
             else:

@@ -9,6 +9,7 @@ import msgspec
 
 from kvstore.cluster.limits import FRAME_BYTES_MAX
 from kvstore.cluster.operations import Code, Failed, Result
+from kvstore.node.routing.snapshot_reads import SnapshotRead
 from kvstore.security.access import EVERYTHING, Access, Gate
 from kvstore.wire.protocol import Request, Response
 
@@ -119,6 +120,10 @@ class PendingRequest(msgspec.Struct, eq=False):
     leads: dict[int, int] = {}
     causes: dict[int, Failed] | None = None
     """For each operation that a transaction has delayed: the last refusal."""
+    snapshot: SnapshotRead | None = None
+    """The snapshot read in progress. Meanwhile, the first operation has the only ticket."""
+    snapshot_count: int = 0
+    """How many of the first results are from one moment."""
 
     def put(self, index: int, result: Result) -> bool:
         """Set an operation's result if it has none; return whether this completed the request."""

@@ -34,6 +34,7 @@ from kvstore.cluster.operations import (
     first_key,
 )
 from kvstore.cluster.placement.slots import slot_of, slots_of
+from kvstore.cluster.replication.outputs import SnapshotResults
 from kvstore.cluster.replication.slot import Call
 from kvstore.cluster.replication.space import RETRY_AFTER_MS
 from kvstore.node.routing.admission import payload_bytes
@@ -53,6 +54,7 @@ from kvstore.node.routing.pending_request import (
     PARTLY_READ,
     PendingRequest,
 )
+from kvstore.node.routing.snapshot_reads import forwarded_result, snapshot_read_of
 from kvstore.node.routing.update_turns import RELEASED, UpdateTurns
 from kvstore.wire.protocol import Request
 
@@ -65,8 +67,12 @@ if TYPE_CHECKING:
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.node.routing.admission import Admission
     from kvstore.node.routing.pending_request import Ticket
+    from kvstore.node.routing.snapshot_reads import SnapshotRead
     from kvstore.storage.disk_backlog import DiskBacklog
     from kvstore.wire.protocol import Response
+
+    _ForwardedKind = tuple[NodeId, bool, int, int, bool, SnapshotRead | None]
+    """What operations must have in common to be forwarded in one request."""
 
 _KEY = attrgetter("key")
 TIMEOUTS_DIFFER_MS_MAX = 100
@@ -242,6 +248,8 @@ class Router:
                 self.reads_total += 1  # counted once, because a scan may cover thousands of slots
             elif is_read:
                 self.reads_total += count
+                if count > 1:
+                    pending.snapshot = snapshot_read_of(request, pending.slots)
             else:
                 self.writes_total += count
             # To avoid blocking the event loop, the bulk queue executes expensive work in small
@@ -284,6 +292,12 @@ class Router:
         begin_us = reads.waited_us
         written_bytes = 0
         work_bytes_max = reads.work_bytes + SLICE_BYTES
+        if pending.snapshot is not None:
+            if not pending.snapshot.prefetch(reads, work_bytes_max):
+                pending.is_disk_bound = True
+                return False
+            self._route(((pending, 0),))
+            return True  # `_end_snapshot` queues the request again if it has more gets
         if not left:
             end = min(pending.next + SLICE_OPERATIONS, len(ops))
             left.extend(range(pending.next, end))
@@ -394,6 +408,7 @@ class Router:
                     request.retry or (started is not None and index in started),
                     ticket,
                     pending.deadline_ms,
+                    None if pending.snapshot is None else pending.snapshot.keys,
                 )
             )
         left = self._table.submit(calls)
@@ -444,15 +459,17 @@ class Router:
         outgoing = self.outgoing
         self.outgoing = defaultdict(list)
         now_ms = self.now_ms
-        batches: defaultdict[tuple[NodeId, bool, int, int, bool], list[Ticket]] = defaultdict(list)
+        batches: defaultdict[_ForwardedKind, list[Ticket]] = defaultdict(list)
         for (leader, retry, deadline_ms), tickets in outgoing.items():
             for ticket in tickets:
                 request = ticket[0].request
-                kind = (leader, retry, deadline_ms, request.client, request.system)
+                snapshot = ticket[0].snapshot
+                kind = (leader, retry, deadline_ms, request.client, request.system, snapshot)
                 batches[kind].append(ticket)
-        for (leader, retry, deadline_ms, client, _), tickets in batches.items():
+        for (leader, retry, deadline_ms, client, _, snapshot), tickets in batches.items():
             left_ms = deadline_ms - now_ms
-            if len(tickets) > 1:  # the finished results must get back before the caller's timeout
+            # The finished results must get back before the caller's timeout.
+            if len(tickets) > 1 or snapshot is not None:
                 left_ms -= max(RESPONSE_MARGIN_MS_MIN, min(left_ms // 10, RESPONSE_MARGIN_MS_MAX))
             self._forward(leader, tickets, client, retry=retry, left_ms=left_ms)
 
@@ -469,7 +486,11 @@ class Router:
         seen: list[bytes] = []
         numbers: list[int] = []
         hops = 0
-        for pending, index in tickets:
+        first, _ = tickets[0]
+        operations = tickets
+        if first.snapshot is not None:
+            operations = [(first, index) for index in range(len(first.snapshot.keys))]
+        for pending, index in operations:
             request = pending.request
             ops.append(request.ops[index])
             seen.append(request.seen[index] if request.seen else b"")
@@ -479,7 +500,7 @@ class Router:
         offsets = [n - number for n in numbers]
         confirmed = b""
         if {*map(type, ops)} == {Get}:
-            slots = [pending.slots[index] for pending, index in tickets]
+            slots = [pending.slots[index] for pending, index in operations]
             confirmed = self._table.reads.vote(leader, slots)
         request = Request(
             frame_id,
@@ -491,8 +512,9 @@ class Router:
             ops,
             seen,
             offsets,
-            tickets[0][0].request.system,
+            first.request.system,
             confirmed,
+            snapshot=first.snapshot is not None,
         )
         try:
             sent = self._links.forward(leader, request)
@@ -516,10 +538,13 @@ class Router:
         if known is None:
             return
         _, tickets = known
-        if Failed not in {*map(type, response.results)} and not response.leads:
-            self.answer_many(zip(tickets, response.results, strict=True))
+        results: Sequence[Result | SnapshotResults] = response.results
+        if tickets[0][0].snapshot is not None:
+            results = [forwarded_result(response)]
+        if Failed not in {*map(type, results)} and not response.leads:
+            self.answer_many(zip(tickets, results, strict=True))
             return
-        for ticket, result in zip(tickets, response.results, strict=True):
+        for ticket, result in zip(tickets, results, strict=True):
             pending, index = ticket
             pending.leads.update(response.leads)
             if result == NO_ROOM and len(pending.slots) == 1:
@@ -623,7 +648,7 @@ class Router:
         if pending.results[index] is None:
             self._route((ticket,))
 
-    def answer_many(self, answers: Iterable[tuple[Ticket, Result]]) -> None:
+    def answer_many(self, answers: Iterable[tuple[Ticket, Result | SnapshotResults]]) -> None:
         """Set the results of many operations; see `answer`."""
         done: list[PendingRequest] = []
         for ticket, result in answers:
@@ -631,18 +656,19 @@ class Router:
             if (
                 pending.is_large
                 or pending.started is not None
+                or pending.snapshot is not None
                 or pending.results[index] is not None
             ):
                 self.answer(ticket, result)
                 continue
-            pending.results[index] = result
+            pending.results[index] = result  # type: ignore[assignment] # not a snapshot read
             pending.missing -= 1
             if not pending.missing:
                 done.append(pending)
         if done:
             self._finish(done)
 
-    def answer(self, ticket: Ticket, result: Result) -> None:
+    def answer(self, ticket: Ticket, result: Result | SnapshotResults) -> None:
         """Set the result of one operation, and answer its request if that is now complete.
 
         A failure needs care if this node has retried a write, because the earlier attempt may have
@@ -655,6 +681,10 @@ class Router:
         - Any other failure leaves the earlier attempt in doubt. The result is "outcome unknown".
         """
         pending, index = ticket
+        if pending.snapshot is not None:
+            self._end_snapshot(pending, result)
+            return
+        assert not isinstance(result, SnapshotResults)
         if pending.is_large:
             self._end_large_write(ticket)
         if (
@@ -678,6 +708,25 @@ class Router:
                 f"an earlier attempt may have succeeded; the last one was refused: {result.detail}",
             )
         if pending.put(index, result):
+            self._finish([pending])
+
+    def _end_snapshot(self, pending: PendingRequest, answer: Result | SnapshotResults) -> None:
+        """Set the results of a snapshot read, and continue with the gets that it has left out."""
+        if not pending.missing:  # it has timed out
+            return
+        if isinstance(answer, SnapshotResults):
+            results = answer.results
+            pending.snapshot_count = answer.count
+        else:  # R39: all gets fail, so that the client repeats them together
+            results = [answer] * pending.missing
+        pending.snapshot = None
+        pending.next = len(results)
+        pending.results[: len(results)] = results
+        pending.missing -= len(results)
+        if pending.missing:
+            self._wake()
+            self._bulk.begin(pending)
+        else:
             self._finish([pending])
 
     def _finish(self, done: Sequence[PendingRequest]) -> None:

@@ -108,18 +108,16 @@ class PageCache:
         names = list(missing.names)
         pages = list(missing.pages)
         head_keys = [self._tag + HEAD + name for name in names]
-        # One request reads both heads and pages. The heads come first, so that they share the
-        # request's first slice.
+        # One request reads both heads and pages. The heads come first, because a snapshot has only
+        # the first keys of a large request.
         keys = head_keys + [self._tag + page_suffix(page) for page in pages]
         if not keys:
             return Fetch({}, is_snapshot=True)
 
         newest_before = self._newest_version
-        primary = self._store.primary_of(self._tag) if len(names) > 1 else None
-        records = await self._store.read(keys)
-        direct = primary is not None and primary == self._store.primary_of(self._tag)
+        records, snapshot_count = await self._store.read_snapshot(keys)
         heads = records[: len(names)]
-        is_snapshot = snapshots.is_snapshot(heads, newest_before, direct=direct)
+        is_snapshot = len(heads) <= snapshot_count or snapshots.are_older(heads, newest_before)
         if not is_snapshot:
             seen = [record.version for record in heads if record is not None]
             self._newest_version = max([self._newest_version, *seen])

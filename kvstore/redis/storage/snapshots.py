@@ -1,15 +1,14 @@
 """Consistent snapshots of several records of one partition.
 
-A request is not a snapshot by itself. A node serves a large request in slices, and commits writes
-between them. There are three ways to know that records were all current at one point in time, from
-cheap to expensive:
+There are four ways to know that records were all current at one moment, from cheap to expensive:
 
-1. `is_snapshot`: one slice has read them all, or none is newer than a version that was seen before.
-2. `repair`: the records that may be changing are read again in one slice, and the others are found
-   unchanged afterwards. Versions never repeat, so the others were current during that slice too.
-3. `validate`: the store accepts a batch of conditions on all of them.
+1. The node says so (`Store.read_snapshot`). It reads only a limited number of records at once.
+2. `are_older`: no record is newer than a version that was seen before the request.
+3. `repair`: the records that may be changing are read again as a snapshot, and the others are found
+   unchanged afterwards. Versions never repeat, so the others were current at that moment too.
+4. `validate`: the store accepts a batch of conditions on all of them.
 
-All three need only the right to read, and delay no writer.
+All four need only the right to read, and delay no writer.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX
+from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX, SNAPSHOT_KEYS_MAX
 from kvstore.cluster.operations import ABSENT, Check
 
 if TYPE_CHECKING:
@@ -28,12 +27,8 @@ if TYPE_CHECKING:
 
     Records = dict[bytes, Record | None]
 
-SLICE_RECORDS: Final = 400
-SLICE_BYTES: Final = 262_144
-"""Size of a slice: nodes of every release read this much without a write in between."""
-
 OVERHEAD_BYTES: Final = 64
-"""Upper bound on the encoding overhead of one record or one condition."""
+"""Upper bound on the encoding overhead of one condition."""
 
 REPAIRS_MAX: Final = 3
 
@@ -47,7 +42,7 @@ class Repair(Enum):
     NEW_AND_ABSENT = auto()
     """Reread both kinds of keys atomically, or give up if they do not fit into one atomic read."""
     NEW = auto()
-    """Reread new and absent keys atomically, unless there are more than `SLICE_RECORDS` of them.
+    """Reread new and absent keys atomically, unless they exceed `SNAPSHOT_KEYS_MAX`.
 
     In that case, check the absent keys in a separate read. That can miss a key that is created and
     deleted again between the reads. So this is the last resort, for a client whose access token
@@ -55,22 +50,14 @@ class Repair(Enum):
     """
 
 
-def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, direct: bool) -> bool:
-    """Return whether `records` are known to be a consistent snapshot, without reading them again.
+def are_older(records: Collection[Record | None], newest_before: bytes) -> bool:
+    """Return whether all `records` were written before their request, and so form a snapshot.
 
     Args:
-        records: The first results of one read request, or all of them; None for an absent key.
+        records: The results of the request. None stands for an absent key, which has no version,
+            and so might have been deleted during the request.
         newest_before: A version that the records' slot had reached before the request was sent.
-            A record with this version or an older one was written before the request.
-        direct: Whether the request went straight to the slot's primary node. If so, the records
-            are known to have been read atomically, unless they are too many or too large.
     """
-    # A node reads the first slice of a request without a write in between. But a node that forwards
-    # requests can merge them, and then it is unknown where a slice begins.
-    if len(records) <= 1 or (direct and _fit_one_slice(records)):
-        return True
-    # A record that was written during the request has a version above `newest_before`. An absent
-    # key has no version, so it might have been deleted during the request.
     return not any(_may_be_changing(record, newest_before) for record in records)
 
 
@@ -93,16 +80,11 @@ async def repair(
         because too many keys are changing.
     """
     changing = {key for key, record in records.items() if _may_be_changing(record, newest_before)}
-    if kind is Repair.NEW and len(changing) > SLICE_RECORDS:
+    if kind is Repair.NEW and len(changing) > SNAPSHOT_KEYS_MAX:
         changing = {key for key in changing if records[key] is not None}
     for _ in range(REPAIRS_MAX):
-        if not _fit_one_slice([records[key] for key in changing]):
-            return None
-        first_key = next(iter(records))
-        primary = store.primary_of(first_key)
-        latest = await _read(store, changing)
-        direct = primary is not None and primary == store.primary_of(first_key)
-        if not (direct and _fit_one_slice(latest.values())):
+        latest = await _read_snapshot(store, changing)
+        if latest is None:
             return None
         # If the remaining keys are unchanged, they had the same values during the atomic read
         # above, so the snapshot is complete. Any that changed join the next atomic read.
@@ -136,15 +118,19 @@ async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
     return True
 
 
-def _fit_one_slice(records: Collection[Record | None]) -> bool:
-    if len(records) > SLICE_RECORDS:
-        return False
-    size = sum([len(record.value) + OVERHEAD_BYTES for record in records if record is not None])
-    return size < SLICE_BYTES
-
-
 def _may_be_changing(record: Record | None, newest_before: bytes) -> bool:
     return record is None or record.version > newest_before
+
+
+async def _read_snapshot(store: Store, keys: Collection[bytes]) -> Records | None:
+    """Return the records of `keys` at one moment; None if the node does not read them so."""
+    if len(keys) > SNAPSHOT_KEYS_MAX:
+        return None
+    if not keys:
+        return {}
+    ordered = list(keys)
+    records, snapshot_count = await store.read_snapshot(ordered)
+    return dict(zip(ordered, records, strict=True)) if snapshot_count == len(keys) else None
 
 
 async def _read(store: Store, keys: Collection[bytes]) -> Records:

@@ -68,21 +68,8 @@ class Store:
         """
         await self._driver.execute(Get(key, turn_ms=turn_ms), key, self._driver.deadline(None))
 
-    def primary_of(self, key: bytes) -> str | None:
-        """Return the address of a key's primary node; None if it is unknown or recently failed.
-
-        To find out whether a request went directly to the primary, without being forwarded, call
-        this before and after the request. It did if both calls return the same address.
-        """
-        table = self._core.table
-        primary = table.primaries[slot_of(key, table.slot_count)]
-        return primary if primary and primary not in table.avoided else None
-
     async def read(self, keys: Sequence[bytes]) -> list[Record | None]:
-        """Return the records of keys that share a slot, in one request.
-
-        Writes may happen between the reads of two keys. `kvstore.redis.storage.snapshots` has the
-        means to check that the records are from one point in time.
+        """Return the records of keys that share a slot. Writes may happen between their reads.
 
         Raises:
             KVError: a key could not be read.
@@ -96,7 +83,24 @@ class Store:
             await self._driver.run(self._core.ready(deadline))
             slots = [slot_of(keys[0], self._core.table.slot_count)] * len(keys)
             outcomes = await self._driver.run(self._core.execute(ops, slots, deadline))
-        return [_record(outcome, key) for key, outcome in zip(keys, outcomes, strict=True)]
+        return [*map(_record, outcomes, keys)]
+
+    async def read_snapshot(self, keys: Sequence[bytes]) -> tuple[list[Record | None], int]:
+        """Ask for the records of keys that share a slot, as they were at one moment.
+
+        Returns:
+            All records, and how many of the first ones are from one moment. That is only one if a
+            node of release 0.10 or earlier has served or forwarded the request.
+
+        Raises:
+            KVError: a key could not be read.
+        """
+        if len(keys) == 1:
+            return await self.read(keys), 1
+        self.reads += 1
+        reading = self._core.read_snapshot(keys, self._driver.deadline(None))
+        outcomes, snapshot_count = await self._driver.run(reading)
+        return [*map(_record, outcomes, keys)], snapshot_count
 
     async def keys(self, prefix: bytes) -> list[bytes]:
         """Return all keys that begin with `prefix`, which must contain a complete hash ``{tag}``.
