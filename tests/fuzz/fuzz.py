@@ -1,8 +1,9 @@
-"""`make fuzz INPUTS=100000`: runs every parser on valid inputs that were damaged.
+"""`make fuzz INPUTS=100000`: runs the parsers on valid inputs that were damaged.
 
 Each target and block of inputs has its own random generator, so a crash can be repeated with
 ``TARGET --seed SEED --block BLOCK``. Besides crashes, the fuzzer finds inputs that take seconds of
-CPU time, and inputs that make the process use much more memory.
+CPU time, and inputs that make the process use much more memory. A block also fails if the parser
+accepts almost none of its inputs, because the code behind the first check is then not tested.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from tests.fuzz.mutation import Mutator
-from tests.fuzz.targets import SCRATCH, TARGETS
+from tests.fuzz.scratch import SCRATCH
+from tests.fuzz.targets import TARGETS
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -34,6 +36,8 @@ HANG_S: Final = 2.0
 GROWTH_BYTES_MAX: Final = 192 << 20
 """The limit for a target's additional memory. A frame of 16 MiB may become lists of objects, but a
 decompression bomb takes gigabytes."""
+
+ACCEPTED_SHARE_MIN: Final = 0.005
 
 SHOWN: Final = 3
 
@@ -48,6 +52,7 @@ class Found:
 
     target: str
     inputs: int = 0
+    accepted: int = 0
     seconds: float = 0.0
     slowest_ms: float = 0.0
     growth_bytes: int = 0
@@ -57,10 +62,10 @@ class Found:
 def run_target(target: str, inputs: int, seed: int, first_block: int = 0) -> Found:
     """Run all inputs of one target."""
     found, run = Found(target), TARGETS[target]
-    signal.signal(signal.SIGPROF, _hang)
     for name in ("kvstore", "aiohttp"):  # they would log each refusal
         logging.getLogger(name).setLevel(logging.CRITICAL)
     run_block(found, target, min(BLOCK, inputs), seed, -1)  # allocates what all inputs share
+    found.accepted = 0
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     began = time.process_time()
     for block in range(first_block, first_block + -(-inputs // BLOCK)):
@@ -81,11 +86,13 @@ def run_target(target: str, inputs: int, seed: int, first_block: int = 0) -> Fou
 def run_block(found: Found, target: str, inputs: int, seed: int, block: int) -> None:
     """Run one block of inputs."""
     mutator, run = Mutator(Random(f"{target} {seed} {block}")), TARGETS[target]
+    signal.signal(signal.SIGPROF, _hang)
+    accepted = 0
     for number in range(inputs):
         begin = time.process_time()
         signal.setitimer(signal.ITIMER_PROF, HANG_S)
         try:
-            run(mutator)
+            accepted += bool(run(mutator))
         except (Exception, Hang):
             found.faults.append(f"block {block}, input {number}:\n{traceback.format_exc()}")
         finally:
@@ -93,6 +100,9 @@ def run_block(found: Found, target: str, inputs: int, seed: int, block: int) -> 
         found.slowest_ms = max(found.slowest_ms, 1_000 * (time.process_time() - begin))
         if len(found.faults) >= SHOWN:
             return
+    found.accepted += accepted
+    if accepted < int(ACCEPTED_SHARE_MIN * inputs):
+        found.faults.append(f"block {block}: only {accepted} of {inputs:,} inputs were accepted")
 
 
 def _hang(number: int, frame: FrameType | None) -> None:
@@ -111,7 +121,10 @@ def main(targets: tuple[str, ...], inputs: int, seed: int, block: int, jobs: int
         if target not in TARGETS:
             raise click.BadParameter(f"{target!r} is none of {', '.join(TARGETS)}")
     bad = 0
-    click.echo(f"{'target':<16}{'inputs':>12}{'us each':>10}{'slowest ms':>12}{'memory MiB':>12}")
+    click.echo(
+        f"{'target':<16}{'inputs':>12}{'accepted':>12}"
+        f"{'us each':>10}{'slowest ms':>12}{'memory MiB':>12}"
+    )
     with ProcessPoolExecutor(jobs, max_tasks_per_child=1) as pool:
         running = [
             pool.submit(run_target, target, inputs, seed, block) for target in targets or TARGETS
@@ -121,8 +134,8 @@ def main(targets: tuple[str, ...], inputs: int, seed: int, block: int, jobs: int
             each = 1e6 * found.seconds / max(found.inputs, 1)
             memory = found.growth_bytes / (1 << 20)
             click.echo(
-                f"{found.target:<16}{found.inputs:>12,}{each:>10.1f}{found.slowest_ms:>12.1f}"
-                f"{memory:>12.1f}"
+                f"{found.target:<16}{found.inputs:>12,}{found.accepted:>12,}"
+                f"{each:>10.1f}{found.slowest_ms:>12.1f}{memory:>12.1f}"
             )
             for fault in found.faults:
                 bad += 1

@@ -9,7 +9,9 @@ dictionary of texts that often break parsers.
 
 from __future__ import annotations
 
+import json
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -189,6 +191,17 @@ class Mutator:
         except (ValueError, OverflowError, TypeError):  # half a surrogate pair, a huge number
             data = msgpack.packb(value)
         return self.raw(data) if self.rng.random() < 0.3 else data
+
+    def json(self, document: Any) -> bytes:
+        """Return the JSON of a changed tree, or a changed text."""
+        rng = self.rng
+        if rng.random() < 0.5:
+            with suppress(TypeError, ValueError):  # bytes and other types without JSON
+                return json.dumps(self.tree(document)).encode(errors="surrogatepass")
+        text = json.dumps(document, ensure_ascii=rng.random() < 0.5)
+        if rng.random() < 0.3:
+            return self.raw(text.encode())
+        return self.text(text).encode(errors="surrogatepass")
 
     def pick(self, examples: Sequence[Any]) -> Any:
         """Return one of the examples."""

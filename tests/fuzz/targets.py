@@ -1,8 +1,9 @@
-"""Every parser of data from a socket or a file: how to make an input, and which errors are right.
+"""The parsers of data from a socket or a file: how to make an input, and which errors are right.
 
 A target makes an input from valid examples and gives it to the production code. It catches the
 documented errors; every other exception is a crash. Accepted input is checked as well: it must
-survive encoding unchanged, or be stored completely.
+survive encoding unchanged, or be stored completely. A target returns True if its input was
+accepted.
 """
 
 from __future__ import annotations
@@ -12,14 +13,10 @@ import csv
 import io
 import json
 import math
-import shutil
 import socket
-import tempfile
 import zlib
 from contextlib import suppress
 from itertools import chain
-from multiprocessing.util import Finalize
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -57,27 +54,22 @@ from kvstore.http.targets import Query, decode_percent, split_target
 from kvstore.node.ports.load_shedding import head_of
 from kvstore.node.views.placement_records import OperatorChange
 from kvstore.server.settings import load_settings
-from kvstore.storage.datadir import DataDirError, _parsed
+from kvstore.storage.datadir import FORMAT_VERSION, DataDirError, _parsed
 from kvstore.storage.synced_mark import MARK_NAME, synced_sizes
 from kvstore.values.codec import pack_value, unpack_value, version_from_text, version_to_text
 from kvstore.values.json import dump_json, load_json
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.packing import unpack
-from kvstore.wire.protocol import MAGIC, Packed, Routes
-from tests.fuzz import entry_points, examples
+from kvstore.wire.protocol import MAGIC, Packed, Request, Routes
+from tests.fuzz import backup_targets, entry_points, examples, redis_targets, serving_targets
+from tests.fuzz.scratch import SCRATCH
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.fuzz.mutation import Mutator
 
-    Target = Callable[[Mutator], None]
-
-_SHM: Final = Path("/dev/shm")
-SCRATCH: Final = Path(tempfile.mkdtemp(prefix="ringkv-fuzz-", dir=_SHM if _SHM.is_dir() else None))
-"""For parsers that take a path."""
-
-Finalize(None, shutil.rmtree, args=(SCRATCH, True), exitpriority=1)
+    Target = Callable[[Mutator], bool | None]
 
 _JSON: Final = tuple(json.loads(text) for text in examples.JSON)
 _changes: msgspec.json.Decoder[OperatorChange] = msgspec.json.Decoder(OperatorChange)
@@ -85,7 +77,7 @@ _routes: msgspec.msgpack.Decoder[Routes] = msgspec.msgpack.Decoder(Routes)
 _file_changes: msgspec.msgpack.Decoder[TopologyChange] = msgspec.msgpack.Decoder(TopologyChange)
 
 
-def frames(mutator: Mutator) -> None:
+def frames(mutator: Mutator) -> bool:
     """Frames of peers and clients: in any pieces, with or without the magic."""
     rng = mutator.rng
     bodies = [
@@ -96,45 +88,56 @@ def frames(mutator: Mutator) -> None:
     stream = MAGIC * magic + (mutator.raw(stream) if rng.random() < 0.2 else stream)
     decoder = FrameDecoder(expect_magic=magic)
     cut = rng.randrange(len(stream) + 1)
+    is_accepted = False
     with suppress(FrameError):
         for piece in (stream[:cut], stream[cut:]):
             for frame in decoder.feed(piece):
                 assert encode_frame(frame), "a decoded frame can be encoded"
                 if isinstance(frame, Packed):
                     unpack(frame)
+                is_accepted = True
     assert decoder.buffered_bytes <= FRAME_BYTES_MAX + len(stream)
+    return is_accepted
 
 
-def packed_frames(mutator: Mutator) -> None:
+def packed_frames(mutator: Mutator) -> bool | None:
     """Compressed frames between nodes, some of which would expand enormously."""
-    data = mutator.raw(examples.PACKED[9:] if mutator.rng.random() < 0.999 else _BOMB)
+    data = mutator.raw(_COMPRESSED if mutator.rng.random() < 0.999 else _BOMB)
     with suppress(FrameError):
         unpack(Packed(data))
+        return True
 
 
-def greetings(mutator: Mutator) -> None:
+def greetings(mutator: Mutator) -> bool:
     """The first bytes that a client receives, from a node or any other server."""
     body = mutator.packed(mutator.pick(examples.TREES[2:4]))
-    Greeting("").feed(mutator.raw(len(body).to_bytes(4, "big") + body))
+    greeting = Greeting("")
+    stream = len(body).to_bytes(4, "big") + body
+    greeting.feed(mutator.raw(stream) if mutator.rng.random() < 0.3 else stream)
+    return greeting.welcomed
 
 
-def request_heads(mutator: Mutator) -> None:
+def request_heads(mutator: Mutator) -> bool:
     """The part of a request that a full node reads to refuse it."""
-    head_of(mutator.packed(mutator.pick(examples.TREES)))
+    trees = mutator.pick((examples.TREES, _REQUEST_TREES))
+    return head_of(mutator.packed(mutator.pick(trees))) is not None
 
 
-def routes(mutator: Mutator) -> None:
+def routes(mutator: Mutator) -> bool:
     """Routing tables for clients: complete ones and differences."""
     table = RoutingTable(["n1:7401"])
+    is_accepted = False
     for document in (examples.ROUTES, mutator.pick(examples.ROUTE_CHANGES)):
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             table.load(_routes.decode(mutator.packed(_tree(document))), 1.0, "n1:7401")
+            is_accepted = True
         for slot in range(min(table.slot_count, 4)):
             assert isinstance(table.resolve(table.primaries[slot], 2.0), str)
             assert len(table.positions[slot]) == VERSION_BYTES
+    return is_accepted
 
 
-def values(mutator: Mutator) -> None:
+def values(mutator: Mutator) -> bool | None:
     """Stored values, and MessagePack bodies."""
     data = mutator.packed(mutator.pick(examples.VALUES))
     with suppress(CorruptValue):
@@ -143,29 +146,32 @@ def values(mutator: Mutator) -> None:
             dump_json(value)
         with suppress(BadRequest):
             assert same(unpack_value(pack_value(value)), value)
+        return True
 
 
-def json_bodies(mutator: Mutator) -> None:
+def json_bodies(mutator: Mutator) -> bool | None:
     """JSON bodies and lines, with the marks for what JSON lacks."""
-    text = _json_text(mutator, mutator.pick(_JSON))
+    text = mutator.json(mutator.pick(_JSON))
     with suppress(BadRequest):
         value = load_json(text)
         pack_value(value)
         assert same(load_json(dump_json(value)), value), "a value survives JSON"
+        return True
 
 
-def tokens(mutator: Mutator) -> None:
+def tokens(mutator: Mutator) -> bool | None:
     """Versions, operation ids and `Idempotency-Key`: short texts from earlier answers."""
     text = mutator.text(mutator.pick(("1.a2c17ae620cb.5", "9f-1a-" + "00" * 20, "0.0.0", "ab-1-")))
-    with suppress(BadRequest):
-        assert version_to_text(version_from_text(text)) == text
     with suppress(BadRequest):
         assert operation_id_from_text(text).number >= 0
     with suppress(ProblemError):
         operation_id_of(text, b"PUT k")
+    with suppress(BadRequest):
+        assert version_to_text(version_from_text(text)) == text
+        return True
 
 
-def targets(mutator: Mutator) -> None:
+def targets(mutator: Mutator) -> bool | None:
     """The target of an HTTP request: path, key, query."""
     text = on_the_wire(mutator.text(mutator.pick(examples.TARGETS)))
     known = ("ttl", "timeout", "consistency", "prefix", "limit", "values", "cursor", "by", "from")
@@ -181,9 +187,10 @@ def targets(mutator: Mutator) -> None:
                 assert -(2**63) <= asked.integer(name, 0, least=-(2**63), most=2**63 - 1) < 2**63
             with suppress(ProblemError):
                 asked.text(name)
+        return True
 
 
-def headers(mutator: Mutator) -> None:
+def headers(mutator: Mutator) -> bool | None:
     """The HTTP headers that this project parses itself."""
     name, text = mutator.pick(examples.HEADERS)
     text = on_the_wire(mutator.text(text))
@@ -201,9 +208,10 @@ def headers(mutator: Mutator) -> None:
         structured_type(text)
     with suppress(ProblemError):
         stored_form(text, b'{"a": 1}')
+        return True
 
 
-def cursors(mutator: Mutator) -> None:
+def cursors(mutator: Mutator) -> bool | None:
     """Positions in a scan or a listing."""
     rng = mutator.rng
     after = rng.choice((b"", b"k", b"city:1", b"\xff" * 40))
@@ -211,9 +219,10 @@ def cursors(mutator: Mutator) -> None:
     text = mutator.text(encode_cursor(ScanPlace(slot, after), b"pre"))
     with suppress(BadRequest):
         assert encode_cursor(decode_cursor(text, b"pre"), b"pre") == text
+        return True
 
 
-def watch_tokens(mutator: Mutator) -> None:
+def watch_tokens(mutator: Mutator) -> bool | None:
     """Tokens that resume a watch; some have a valid checksum, so that the later checks are
     reached."""
     rng = mutator.rng
@@ -225,6 +234,7 @@ def watch_tokens(mutator: Mutator) -> None:
         place = decode_token(text, b"p", "c1", 64)
         assert 0 < len(place.sequences) <= 64 - place.first
         assert all(0 <= sequence < 2**63 for sequence in place.sequences)
+        return True
 
 
 def resealed(text: str, mutator: Mutator) -> str:
@@ -235,43 +245,46 @@ def resealed(text: str, mutator: Mutator) -> str:
     return base64.urlsafe_b64encode(whole).decode().rstrip("=")
 
 
-def batches(mutator: Mutator) -> None:
+def batches(mutator: Mutator) -> bool | None:
     """`POST /v1/batch`: the whole batch is understood, or nothing of it."""
     document = mutator.pick(examples.BATCHES)
     if mutator.rng.random() < 0.5:
-        form, body = JSON, _json_text(mutator, document)
+        form, body = JSON, mutator.json(document)
     else:
         form, body = MSGPACK, mutator.packed(document)
     with suppress(BadRequest, ProblemError):
         batch = _parse(form, body)
         ops = batch if isinstance(batch, list) else batch[0]  # a snapshot's gets, a commit's parts
         assert all(0 < len(op.key) <= KEY_BYTES_MAX for op in ops)  # type: ignore[union-attr]
+        return True
 
 
-def changes(mutator: Mutator) -> None:
+def changes(mutator: Mutator) -> bool | None:
     """Changes of the topology, from an operator's JSON or from a node; valid ones are applied."""
     rng = mutator.rng
     change: Any
     try:
         if rng.random() < 0.5:
-            change = _changes.decode(_json_text(mutator, mutator.pick(examples.CHANGES)))
+            change = _changes.decode(mutator.json(mutator.pick(examples.CHANGES)))
         else:
             change = _file_changes.decode(mutator.packed(mutator.pick(_CHANGE_TREES)))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return
+        return False
     with suppress(TopologyError):
         changed = apply_change(examples.TOPOLOGY, change)
         assert decode_topology(encode_topology(changed)) == changed
+        return True
 
 
-def topologies(mutator: Mutator) -> None:
+def topologies(mutator: Mutator) -> bool | None:
     """The topology document."""
     with suppress(TopologyError):
         topology = decode_topology(mutator.packed(_TOPOLOGY_TREE))
         assert decode_topology(encode_topology(topology)) == topology
+        return True
 
 
-def records(mutator: Mutator) -> None:
+def records(mutator: Mutator) -> bool | None:
     """Stored records, some with a matching checksum."""
     data = mutator.raw(mutator.pick(examples.RECORDS))
     if mutator.rng.random() < 0.5:
@@ -281,23 +294,25 @@ def records(mutator: Mutator) -> None:
             entry_of(data, "k")
         record = decode_record(data)
         encode_record(record.version, record.value, record.content_type, record.expires_at_ms)
+        return True
 
 
-def rows(mutator: Mutator) -> None:
+def rows(mutator: Mutator) -> bool | None:
     """A slot's row and key-log entries."""
     with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         encode_row(decode_row(mutator.packed(_ROW_TREE)))
     with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         decode_entry(mutator.packed(_ENTRY_TREE))
+        return True
 
 
-def load_files(mutator: Mutator) -> None:
+def load_files(mutator: Mutator) -> bool:
     """Files to load: each row is returned completely, or reported with its line number."""
     rng = mutator.rng
     form = rng.choice(FORMATS)
     match form:
         case "jsonl" | "json":
-            lines = [_json_text(mutator, row) for row in examples.ROWS]
+            lines = [mutator.json(row) for row in examples.ROWS]
             data = b"\n".join(lines)
         case "csv":
             data = mutator.raw(mutator.pick(examples.CSV))
@@ -305,6 +320,7 @@ def load_files(mutator: Mutator) -> None:
             data = b"".join(mutator.packed(row) for row in examples.ROWS)
     shape = rng.choice((Shape(), Shape("id", "p:"), Shape("key")))
     last = 0
+    is_accepted = False
     try:
         source = Source(io.BytesIO(data), "examples")
         rows = read_rows(source, shape, Options(form), lambda _: None)
@@ -314,30 +330,34 @@ def load_files(mutator: Mutator) -> None:
             last = row.number
             if isinstance(row, Row):
                 assert 0 < len(row.key) <= KEY_BYTES_MAX
+                is_accepted = True
     except BadRequest:  # the whole file is refused
         pass
     csv.field_size_limit(131_072)
+    return is_accepted
 
 
-def settings_files(mutator: Mutator) -> None:
+def settings_files(mutator: Mutator) -> bool | None:
     """TOML files of settings."""
     file = SCRATCH / "settings.toml"
     file.write_bytes(mutator.text(mutator.pick(examples.SETTINGS)).encode(errors="surrogatepass"))
     with suppress(SetupError):
         load_settings({}, {}, file)
+        return True
 
 
-def config_files(mutator: Mutator) -> None:
+def config_files(mutator: Mutator) -> bool | None:
     """The configuration files of the command line and of `kvstore watch`."""
     file = SCRATCH / "config.toml"
     file.write_bytes(mutator.text(examples.CONFIG_FILE).encode(errors="surrogatepass"))
-    with suppress(SetupError):
-        assert all(isinstance(options, dict) for options in read_config(file).values())
     with suppress(BadRequest):
         _saved_token(file)
+    with suppress(SetupError):
+        assert all(isinstance(options, dict) for options in read_config(file).values())
+        return True
 
 
-def urls(mutator: Mutator) -> None:
+def urls(mutator: Mutator) -> bool | None:
     """Addresses from the environment or a configuration file."""
     with suppress(BadRequest):
         target = parse_url(mutator.text(mutator.pick(examples.URLS)))
@@ -347,20 +367,22 @@ def urls(mutator: Mutator) -> None:
             host, port = split_address(seed)
             with suppress(socket.gaierror):  # the resolver may fail
                 socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)
+        return True
 
 
-def node_files(mutator: Mutator) -> None:
+def node_files(mutator: Mutator) -> bool | None:
     """The small files of a data directory, and the progress file of a load."""
     file = SCRATCH / "file"
-    file.write_bytes(_json_text(mutator, _IDENTITY))
-    with suppress(DataDirError):
-        _parsed(file)
+    file.write_bytes(mutator.json(_IDENTITY))
     mark = SCRATCH / MARK_NAME
     mark.write_bytes(mutator.raw(b"5d3c1c1e 000004.log:100 000009.log:20\n"))
     synced_sizes(SCRATCH)
     progress = SCRATCH / "x.progress"
-    progress.write_bytes(_json_text(mutator, {"job": {"size": 1}, "place": {"rows": 5}}))
+    progress.write_bytes(mutator.json({"job": {"size": 1}, "place": {"rows": 5}}))
     SavedPosition(progress, {"size": 1}).recall()
+    with suppress(DataDirError):
+        _parsed(file)
+        return True
 
 
 TARGETS: Final[dict[str, Target]] = {
@@ -369,6 +391,10 @@ TARGETS: Final[dict[str, Target]] = {
         *(frames, packed_frames, greetings, values, json_bodies, tokens, targets, headers),
         *(cursors, watch_tokens, batches, changes, topologies, records, rows, load_files),
         *(request_heads, routes, config_files),
+        *(redis_targets.redis_requests, redis_targets.redis_patterns),
+        *(backup_targets.backup_folders, backup_targets.backup_files),
+        *(serving_targets.model_requests, serving_targets.model_answers),
+        serving_targets.grpc_answers,
         *(
             settings_files,
             urls,
@@ -398,24 +424,14 @@ def on_the_wire(text: str) -> str:
     return text.encode("utf-8", "surrogatepass").decode("utf-8", "surrogateescape")
 
 
-def _json_text(mutator: Mutator, document: Any) -> bytes:
-    """Return the JSON of a changed tree, or a changed text."""
-    rng = mutator.rng
-    if rng.random() < 0.5:
-        with suppress(TypeError, ValueError):  # bytes and other types without JSON
-            return json.dumps(mutator.tree(document)).encode(errors="surrogatepass")
-    text = json.dumps(document, ensure_ascii=rng.random() < 0.5)
-    if rng.random() < 0.3:
-        return mutator.raw(text.encode())
-    return mutator.text(text).encode(errors="surrogatepass")
-
-
 def _tree(struct: Any) -> Any:
     return msgspec.msgpack.decode(msgspec.msgpack.encode(struct))
 
 
+_COMPRESSED: Final = msgspec.msgpack.decode(examples.PACKED[4:])[1]
 _BOMB: Final = zlib.compress(bytes(64 << 20))
 _TOPOLOGY_TREE: Final = _tree(examples.TOPOLOGY)
+_REQUEST_TREES: Final = [_tree(frame) for frame in examples.FRAMES if isinstance(frame, Request)]
 _ROW_TREE: Final = _tree(examples.ROW)
 _ENTRY_TREE: Final = _tree(examples.ENTRY)
 _CHANGE_TREES: Final = tuple(
@@ -423,5 +439,10 @@ _CHANGE_TREES: Final = tuple(
     for frame in examples.FRAMES
     if hasattr(frame, "change")
 )
-_IDENTITY: Final = {"format": 1, "member": 77, "created": "2026-01-02", "formatted": True}
+_IDENTITY: Final = {
+    "format": FORMAT_VERSION,
+    "member": 77,
+    "created": "2026-01-02",
+    "formatted": True,
+}
 assert issubclass(BadRequest, KVError)

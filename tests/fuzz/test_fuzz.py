@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+import json
 import time
 import zlib
 from datetime import UTC, datetime
@@ -11,20 +13,24 @@ from typing import TYPE_CHECKING
 import msgspec
 import pytest
 
+from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.formats.whole_slots import read_spans
 from kvstore.cli.files.bulk import SavedPosition
 from kvstore.client.outcomes import datetime_of, datetime_text, entry_of
 from kvstore.client.routing import RoutingTable
 from kvstore.cluster.operations import Get
 from kvstore.cluster.records import RecordError, decode_record, encode_record
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, CorruptValue
 from kvstore.http.problems import ProblemError
 from kvstore.http.targets import Query
 from kvstore.node.routing.disk_room import DiskRoom
+from kvstore.serving import calls
+from kvstore.serving.problems import Problem
 from kvstore.storage.datadir import DataDirError, _parsed
 from kvstore.values.json import load_json
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.protocol import EndSnapshot, Request, SnapshotQuery
-from tests.fuzz import entry_points
+from tests.fuzz import backup_targets, entry_points, serving_targets
 from tests.fuzz.examples import RECORDS, ROUTE_CHANGES, ROUTES, VERSION
 from tests.fuzz.fuzz import Found, run_block
 from tests.fuzz.mutation import Mutator
@@ -44,11 +50,39 @@ def entry_points_closed() -> Iterator[None]:
     entry_points.close()
 
 
-@pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.parametrize(
+    "target",
+    [pytest.param(name, marks=[pytest.mark.long] * (name == "backup_folders")) for name in TARGETS],
+)
 def test_no_input_is_a_crash(target: str) -> None:
     found = Found(target)
     run_block(found, target, INPUTS, seed=0, block=0)
     assert found.faults == []
+
+
+def hang(*_):
+    while True:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("target", "name", "planted", "fault"),
+    [
+        ("peer_port", "entry_points.MAGIC", b"none", "only 0 of 250 inputs were accepted"),
+        ("redis_requests", "redis_targets.RequestReader.next", lambda _: None, "only 0 of"),
+        ("redis_patterns", "redis_targets.literal_prefix", lambda text: text, "AssertionError"),
+        ("backup_folders", "backup_targets.find_damage", lambda *_: [], "the check passes"),
+        ("model_requests", "serving_targets.calls._decode", calls.decode_fields, "msgspec"),
+        ("model_answers", "serving_targets.Transcript.read", hang, "s of CPU time"),
+    ],
+)
+def test_a_planted_fault_is_noticed(target, name, planted, fault, monkeypatch) -> None:
+    monkeypatch.setattr(f"tests.fuzz.{name}", planted)
+    if planted is hang:
+        monkeypatch.setattr("tests.fuzz.fuzz.HANG_S", 0.02)
+    found = Found(target)
+    run_block(found, target, INPUTS, seed=0, block=0)
+    assert fault in "".join(found.faults)
 
 
 def test_a_seed_repeats_its_inputs() -> None:
@@ -142,3 +176,55 @@ def test_any_room_on_a_disk_fits_into_the_routes(room_bytes: int) -> None:
     disks = DiskRoom(1, lambda: room_bytes)
     room = disks.for_value([(1,), (2,), (3,)])
     assert 0 <= msgspec.msgpack.decode(msgspec.msgpack.encode(room)) <= 2**63
+
+
+DEEP_JSON = b'{"a":' + b"[" * 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("archive", "field", "change"),
+    [
+        ("format-1", "slot_count", lambda count: count + 1),
+        ("format-1", "slots", lambda slots: slots[::-1]),
+        ("format-1", "checksums", lambda _: {}),
+        ("format-3", "slots", lambda slots: slots[:1]),
+    ],
+)
+def test_metadata_of_a_backup_that_contradicts_itself(archive, field, change) -> None:
+    path, (name, *_), _ = backup_targets.unpacked(archive)
+    metadata = json.loads((path / name).read_bytes())
+    metadata[field] = change(metadata[field])
+    with backup_targets.replaced(path / name, json.dumps(metadata).encode()):
+        assert backup_targets.is_damaged(LocalFolder(path))
+        with pytest.raises(CorruptValue, match=f"{name} of the backup is damaged"):
+            backup_targets.content_of(path)
+
+
+def test_deeply_nested_metadata_of_a_backup() -> None:
+    path, (base, marker, *_), _ = backup_targets.unpacked("format-3")
+    for name in (base, marker):
+        with backup_targets.replaced(path / name, DEEP_JSON):
+            assert backup_targets.is_damaged(LocalFolder(path))
+
+
+def test_a_timestamp_in_place_of_a_row_of_a_backup(tmp_path: Path) -> None:
+    (tmp_path / "slot").write_bytes(gzip.compress(msgspec.msgpack.encode([datetime.now(UTC)])))
+    with pytest.raises(CorruptValue, match="cannot be read"):
+        read_spans(LocalFolder(tmp_path), "slot")
+
+
+def test_a_deeply_nested_event_of_a_continued_answer() -> None:
+    call = calls.check(calls.CHAT, json.dumps(serving_targets.request_to(calls.CHAT)).encode())
+    assert serving_targets.interrupted(call).edit(DEEP_JSON) == DEEP_JSON
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [rb'{"a": "\ud800"}', rb'{"\ud800": 1}', b'{"a": %d}' % 10**400, DEEP_JSON],
+    ids=["surrogate", "surrogate in a name", "huge", "deep"],
+)
+def test_an_answer_that_protobuf_cannot_hold(answer: bytes) -> None:
+    from kvstore.serving.gateway.grpc_api import _message
+
+    with pytest.raises(Problem, match="cannot be sent over gRPC"):
+        _message(answer)
