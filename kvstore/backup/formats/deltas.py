@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.backup.folders.names import CHANGES, DELTA_NAME, MARKER
 from kvstore.backup.folders.protocol import BackupFolder, read_ahead
-from kvstore.backup.formats.encoding import compress, decompress, reading
+from kvstore.backup.formats.encoding import DECODING_ERRORS, compress, decompress, reading
 from kvstore.errors import CorruptValue, SetupError
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ def read_marker(folder: BackupFolder) -> Marker | None:
         return None
     try:
         marker = msgspec.json.decode(folder.read(MARKER), type=Marker)
-    except (msgspec.MsgspecError, ValueError):
+    except DECODING_ERRORS:
         return None
     if marker.format > CONTINUOUS_FORMAT:
         raise SetupError(f"{folder} was written by a newer release: use that release")

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import zlib
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 import msgspec
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 Row = tuple[bytes, bytes]
 """A key and its record, as nodes store it (`cluster.records`)."""
+
+DECODING_ERRORS: Final = (msgspec.MsgspecError, ValueError, RecursionError)
+"""What msgspec raises for damaged input."""
 
 encode_rows = msgspec.msgpack.Encoder().encode
 decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
@@ -50,10 +53,9 @@ def reading(name: str) -> Iterator[None]:
     except (
         EOFError,
         OSError,
-        ValueError,
+        *DECODING_ERRORS,
         cast("type[Exception]", zlib_ng.error),  # its stub calls it an instance
         msgpack.UnpackException,
-        msgspec.MsgspecError,
         zlib.error,
     ) as error:
         raise CorruptValue(f"the file {name} of the backup cannot be read: {error}") from None

@@ -17,7 +17,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import DecodeError
 from google.protobuf.struct_pb2 import Struct
 
@@ -187,12 +187,18 @@ def _message(document: bytes) -> bytes | None:
     """Encode a JSON object as a protobuf ``Struct``.
 
     Return None for anything else, such as a comment in a stream of server-sent events.
+
+    Raises:
+        Problem: a ``Struct`` cannot hold the object, for example because of a lone surrogate.
     """
     try:
         fields = json.loads(document.decode(errors="replace"))
-    except ValueError:
+        return ParseDict(fields, Struct()).SerializeToString() if isinstance(fields, dict) else None
+    except json.JSONDecodeError:
         return None
-    return ParseDict(fields, Struct()).SerializeToString() if isinstance(fields, dict) else None
+    except (ParseError, ValueError, OverflowError, RecursionError) as error:
+        message = f"the engine's answer cannot be sent over gRPC ({error!r:.200}): use HTTP"
+        raise Problem(HTTPStatus.BAD_GATEWAY, message) from None
 
 
 def _plain(message: Struct) -> dict[str, Any]:
