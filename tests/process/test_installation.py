@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 import sys
+import tarfile
 import venv
 from contextlib import contextmanager
 from pathlib import Path
@@ -95,6 +96,29 @@ def test_the_sdist_gives_the_wheel_of_the_checkout(wheel, tmp_path):
     names = ZipFile(wheel).namelist()
     assert sorted(names) == sorted(ZipFile(build("wheel", ROOT, tmp_path / "wheel")).namelist())
     assert {name.split("/")[0].split("-")[0] for name in names} == {"kvstore", "ringkv"}
+
+
+def test_packages_have_the_projects_files_and_no_others_and_need_no_compiler(tmp_path, monkeypatch):
+    if not (ROOT / ".git").exists():
+        pytest.skip("only git knows the project's files")
+    tracked = run("git", "ls-files", "-z", cwd=ROOT).split("\0")
+    files = {name for name in tracked if (ROOT / name).is_file() and "/." not in f"/{name}"}
+    source = tmp_path / "source"
+    for folder in {(source / name).parent for name in files} | {source / "certs"}:
+        folder.mkdir(parents=True, exist_ok=True)
+        for stray in ("ca.key", ".env", "token", "secret.yaml", "credentials.json"):
+            (folder / stray).touch()
+    for name in files:
+        shutil.copy(ROOT / name, source / name)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    with tarfile.open(build("sdist", source, tmp_path / "sdist")) as sdist:
+        packed = {name.partition("/")[2] for name in sdist.getnames()}
+    assert packed == files | {"PKG-INFO"}, "see `include` in pyproject.toml"
+    with ZipFile(build("wheel", source, tmp_path / "wheel")) as wheel:
+        packed = {name for name in wheel.namelist() if ".dist-info/" not in name}
+    core = {f"kvstore/{name}" for name in files if name.startswith("cluster/")}
+    assert packed == core | {name for name in files if name.startswith("kvstore/")}
 
 
 def test_a_node_serves(environment, project):
