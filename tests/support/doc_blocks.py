@@ -6,6 +6,7 @@ import codeop
 import io
 import re
 import subprocess
+from collections import Counter
 from contextlib import redirect_stdout
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, Example, OutputChecker
 
@@ -17,6 +18,11 @@ BLOCK = re.compile(
     r"^```(?P<kind>python|bash)\n(?P<source>.*?)^```\n(?:\s*^```text\n(?P<output>.*?)^```\n)?",
     re.MULTILINE | re.DOTALL,
 )
+
+CURL_WITH_STATUS = (
+    "curl() { command curl --write-out '%{stderr}HTTP status %{http_code}\\n' \"$@\"; }\n"
+)
+"""curl exits with 0 after an HTTP error."""
 
 
 def run_page(page, cluster):
@@ -34,7 +40,10 @@ def run_page(page, cluster):
 def run(blocks, cluster, session):
     for block in blocks:
         source = with_ports_of(cluster, block["source"])
-        printed = in_python(source, session) if block["kind"] == "python" else in_bash(source)
+        if block["kind"] == "python":
+            printed = in_python(source, session)
+        else:
+            printed = in_bash(source, block["output"] or "")
         if block["output"] is not None:
             assert_prints(printed, block["output"])
 
@@ -65,11 +74,14 @@ def assert_can_be_pasted(source):
     assert not statement
 
 
-def in_bash(source):
-    done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", source], capture_output=True, text=True, timeout=WAIT_S
-    )
+def in_bash(source, shown):
+    """Run a block. Its HTTP errors must be those in ``shown``, the output that the page has."""
+    command = ["bash", "-euo", "pipefail", "-c", CURL_WITH_STATUS + source]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S)
     assert done.returncode == 0, done.stdout + done.stderr
+    errors = re.findall(r"HTTP status ([45]\d\d)", done.stderr)
+    expected = re.findall(r'"status": ?([45]\d\d)', shown)
+    assert Counter(errors) <= Counter(expected), f"HTTP errors {errors} in:\n{source}{done.stdout}"
     return done.stdout
 
 
