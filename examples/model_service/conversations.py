@@ -36,6 +36,7 @@ class Answer(NamedTuple):
         wanted: The right answer; empty if it is not known.
         error: Why there is no whole answer; empty if there is one.
         replica: The address of the replica, and of the one that answered the question before.
+        messages: The conversation up to the question.
     """
 
     begun: float
@@ -48,6 +49,7 @@ class Answer(NamedTuple):
     replica: str
     replica_before: str
     revision: int
+    messages: Sequence[dict[str, str]] = ()
 
     @property
     def is_broken(self) -> bool:
@@ -94,6 +96,7 @@ class Conversations:
             for url in gateways
         }
         self._count = count
+        self._is_ending = False
         self._people: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -103,9 +106,12 @@ class Conversations:
         ]
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
-        for person in self._people:
-            person.cancel()
+    async def __aexit__(self, error_type: object, *_: object) -> None:
+        self._is_ending = True  # open questions are awaited, because their answers may never come
+        if error_type is not None:
+            for person in self._people:
+                person.cancel()
+        await asyncio.wait(self._people)
         for person in self._people:
             with suppress(asyncio.CancelledError):
                 await person
@@ -119,6 +125,8 @@ class Conversations:
             replica = ""
             for _ in range(TURNS):
                 await asyncio.sleep(self._chance.uniform(0, 2 * PAUSE_S))
+                if self._is_ending:
+                    return
                 city = self._chance.choice(self._cities)
                 question = self._chance.choice(QUESTIONS).format(city.name)
                 said.append({"role": "user", "content": question})
@@ -165,5 +173,5 @@ class Conversations:
         ended = time.monotonic()
         return Answer(
             *(begun, first_text or ended, ended, text.strip(), wanted, error),
-            *(gateway, replica, replica_before, revision),
+            *(gateway, replica, replica_before, revision, tuple(said)),
         )

@@ -90,6 +90,19 @@ def save(model: Any, tokenizer: Any, folder: Path) -> None:
     tokenizer.save_pretrained(folder)
 
 
+def reply(folder: Path, messages: Sequence[dict[str, str]]) -> str:
+    """Return the answer of the revision in a folder, as an engine gives it at temperature 0."""
+    tokenizer = PreTrainedTokenizerFast.from_pretrained(folder)
+    prompt = tokenizer.apply_chat_template(
+        list(messages), add_generation_prompt=True, return_tensors="pt"
+    )
+    (tokens,) = LlamaForCausalLM.from_pretrained(folder).generate(
+        **prompt, max_new_tokens=ANSWER_TOKENS_MAX, do_sample=False
+    )
+    added = tokens[prompt["input_ids"].shape[1] :]
+    return str(tokenizer.decode(added, skip_special_tokens=True)).strip()
+
+
 class Batch(NamedTuple):
     """Dialogues, one in each row, filled up at the end.
 

@@ -3,7 +3,8 @@
 Three store nodes, two workers that train, two replicas with an engine each, and two gateways. While
 20 conversations run, a node of the store, a worker, a replica, an engine and a gateway are killed.
 Then a revision that knows more cities replaces the first one, and one that answers wrongly does
-not. The table at the end has what the callers noticed.
+not. The table at the end has what the callers noticed. The run fails if the service lost or
+changed an answer.
 
 A busy machine only takes longer. If a process fails, the run ends and says which one.
 """
@@ -18,6 +19,7 @@ import signal
 import statistics
 import sys
 import time
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,9 +31,10 @@ from rich.table import Table
 import kvstore
 from examples.model_service import cities, model
 from examples.model_service.compare import compare
-from examples.model_service.conversations import Conversations
+from examples.model_service.conversations import Answer, Conversations
 from examples.model_service.processes import Process, Processes
 from examples.model_service.train import MODEL, publish
+from examples.model_service.verdict import REFUSED_REVISION, Outcome, outcome_of, port_of
 from kvstore.cli.local.local_cluster import LocalCluster, next_free_port
 from kvstore.models import AsyncRegistry, Registry
 
@@ -52,7 +55,7 @@ LIMIT_S = 3_600
 
 
 class Failed(Exception):
-    """A step cannot end; the message says why."""
+    """A step cannot end, or answers have failed; the message says why."""
 
 
 class Show:
@@ -63,12 +66,14 @@ class Show:
 
     Attributes:
         results: What callers noticed: the sections of the last table, each with its rows.
+        failures: A line for each answer that fails the run.
     """
 
     def __init__(
         self, cluster: LocalCluster, processes: Processes, db: kvstore.AsyncClient, name: str | None
     ) -> None:
         self.results: dict[str, dict[str, str]] = {}
+        self.failures: list[str] = []
         self._cluster = cluster
         self._processes = processes
         self._db = db
@@ -98,7 +103,7 @@ class Show:
             await self._kill_service(talks, replicas, gateways, ports)
             await revision
             await self._switch(talks, replicas)
-        self._count(talks)
+        await asyncio.to_thread(self._count, talks.answers)
 
     def say(self, what: str) -> None:
         """Print what happens now, after the time since the begin."""
@@ -236,7 +241,7 @@ class Show:
         if self._name is None:
             self.say("promoting a revision that knows nothing, which no replica may serve")
             await asyncio.to_thread(publish_ignorant, self._cluster.url)
-            await self._models.promote(MODEL, 3)
+            await self._models.promote(MODEL, REFUSED_REVISION)
 
             async def is_refused() -> bool:
                 return all(replica.said("revision not served") for replica in replicas)
@@ -250,24 +255,20 @@ class Show:
 
         await self._until("the conversations go on", goes_on, replicas)
 
-    def _count(self, talks: Conversations) -> None:
-        """Count the answers."""
-        answers = talks.answers
+    def _count(self, answers: list[Answer]) -> None:
+        """Judge and count the answers."""
+        counts: Counter[Outcome] = Counter()
+        for answer in answers:
+            outcome = outcome_of(answer, self._killed, self._replay)
+            counts[outcome] += 1
+            if outcome.is_failure:
+                self.failures.append(f"{outcome}: {answer}")
         whole = [answer for answer in answers if not answer.error]
-        broken = [answer for answer in answers if answer.is_broken]
-        excused = [a for a in broken if {port_of(a.replica), port_of(a.gateway)} & self._killed]
         later = [answer for answer in whole if answer.replica_before]
         found = sum(answer.replica == answer.replica_before for answer in later)
         waits = sorted(answer.first_text - answer.begun for answer in whole)
         self.results = {
-            "answers": {
-                "whole": f"{len(whole):,}",
-                "broken, through a killed process": f"{len(excused):,}",
-                "broken, through others": f"{len(broken) - len(excused):,}",
-                "none at all": f"{len(answers) - len(whole) - len(broken):,}",
-                "wrong": f"{sum(a.is_wrong for a in whole):,}" if self._name is None else "-",
-                "from a revision that must not answer": f"{sum(a.revision > 2 for a in answers):,}",
-            },
+            "answers": {outcome: f"{counts[outcome]:,}" for outcome in Outcome},
             "conversations": {"found their replica again": f"{found / max(len(later), 1):.0%}"},
             "first text": {
                 "median": f"{statistics.median(waits):.2f} s",
@@ -275,11 +276,13 @@ class Show:
             },
             **self.results,
         }
+        if self._name is not None:  # the right answers are unknown
+            self.results["answers"] |= {Outcome.WRONG: "-", Outcome.MODEL_MISTAKE: "-"}
 
-
-def port_of(address: str) -> str:
-    """Return the port, which tells all processes of this machine apart."""
-    return address.rpartition(":")[2]
+    def _replay(self, answer: Answer) -> str:
+        """Ask the revision that gave an answer again, without the service."""
+        with kvstore.connect(self._cluster.url, timeout=30) as db:
+            return model.reply(Registry(db).download(MODEL, answer.revision), answer.messages)
 
 
 def publish_ignorant(url: str) -> None:
@@ -313,6 +316,8 @@ async def run(cluster: LocalCluster, processes: Processes, name: str | None, *, 
                 table.add_row("" if number else section, *row)
             table.add_section()
         Console().print(table)
+        if show.failures:
+            raise Failed("\n".join(["These answers have failed:", *show.failures]))
         if stay:
             print("The service goes on until you press Ctrl-C.", flush=True)
             await asyncio.Event().wait()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
 
@@ -55,7 +56,7 @@ def test_training_begins_when_the_late_worker_is_there(cluster, db, models, tmp_
     assert {"config.json", "model.safetensors", "tokenizer.json", "checks.jsonl"} <= files
 
 
-def test_a_trained_model_answers_like_the_data_it_learned_from():
+def test_a_trained_model_answers_like_the_data_it_learned_from(tmp_path):
     import torch
 
     from examples.model_service import cities, learning, model
@@ -70,3 +71,42 @@ def test_a_trained_model_answers_like_the_data_it_learned_from():
     losses = [course.epoch(examples, number) for number in range(1, 61)]
     assert losses[-1] < losses[0] / 10
     assert all(examples.right_answers(network))
+    model.save(network, model.make_tokenizer(), tmp_path)
+    question, answer = exchanges[0]
+    assert model.reply(tmp_path, [{"role": "user", "content": question}]) == answer
+
+
+@pytest.mark.parametrize(
+    ("planted", "failure"),
+    [
+        ({}, None),
+        ({"text": "the model's mistake"}, None),
+        ({"error": "cut", "gateway": "host:killed"}, None),
+        ({"error": "cut"}, "broken, through others"),
+        ({"text": "right right"}, "wrong"),
+        ({"text": "", "error": "timeout", "gateway": "host:killed"}, "none at all"),
+        ({"text": "", "wanted": ""}, "none at all"),
+        ({"revision": 3}, "from a revision that must not answer"),
+    ],
+)
+async def test_a_wrong_or_missing_answer_fails_the_example(planted, failure, cluster, monkeypatch):
+    from examples.model_service import run
+    from examples.model_service.conversations import Answer
+
+    good = Answer(
+        **dict.fromkeys(("begun", "first_text", "ended", "revision"), 1),
+        **dict.fromkeys(("gateway", "replica", "replica_before"), "host:alive"),
+        text="right",
+        wanted="right",
+        error="",
+    )
+
+    async def steps(show):
+        show._killed = {"killed"}
+        show._count([good, good._replace(**planted)])
+
+    monkeypatch.setenv("KVSTORE_URL", cluster.url)
+    monkeypatch.setattr(run.Show, "run", steps)
+    monkeypatch.setattr(run.Show, "_replay", lambda *_: "the model's mistake")
+    with pytest.raises(run.Failed, match=failure) if failure else nullcontext():
+        await run.run(cluster, processes=None, name="untrained", stay=False)
