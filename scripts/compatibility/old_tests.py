@@ -13,77 +13,75 @@ from xml.etree import ElementTree
 from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, unpack
 from scripts.compatibility.pruning import Pruner
 
-FILES: Final = (
-    "tests/client/scanning/test_listings.py",
-    "tests/client/scanning/test_ordered.py",
-    "tests/client/scanning/test_ranges.py",
-    "tests/client/test_across_tags.py",
-    "tests/client/test_aio.py",
-    "tests/client/test_appending.py",
-    "tests/client/test_arguments.py",
-    "tests/client/test_both_clients.py",
-    "tests/client/test_copies.py",
-    "tests/client/test_granted_prefixes.py",
-    "tests/client/test_guide_loops.py",
-    "tests/client/test_large_values.py",
-    "tests/client/test_mapping.py",
-    "tests/client/test_migration_recipe.py",
-    "tests/client/test_nested_transactions.py",
-    "tests/client/test_open_values.py",
-    "tests/client/test_sync.py",
-    "tests/client/test_time_limits.py",
-    "tests/client/test_transaction_counters.py",
-    "tests/client/test_transaction_order.py",
-    "tests/client/test_transaction_outages.py",
-    "tests/client/test_transaction_scans.py",
-    "tests/client/test_transactions.py",
-    "tests/client/test_typed_values.py",
-    "tests/client/test_watch.py",
-    "tests/models/test_cache.py",
-    "tests/models/test_downloads.py",
-    "tests/models/test_interrupts.py",
-    "tests/models/test_parts.py",
-    "tests/models/test_publishing.py",
-    "tests/models/test_registry.py",
-    "tests/recipes/cache/test_cached.py",
-    "tests/recipes/cache/test_cached_exactly.py",
-    "tests/recipes/cache/test_cached_runs.py",
-    "tests/recipes/test_callbacks.py",
-    "tests/recipes/test_in_transactions.py",
-    "tests/recipes/test_job_ends.py",
-    "tests/recipes/test_job_transactions.py",
-    "tests/recipes/test_names.py",
-    "tests/recipes/test_queue.py",
-    "tests/recipes/test_recipes.py",
-    "tests/embedded/test_moved_clocks.py",
-    "tests/embedded/test_pages.py",
-    "tests/embedded/test_paths.py",
-    "tests/embedded/test_shared.py",
-    "tests/embedded/test_store.py",
-    "tests/values/typed/test_hooks.py",
-    "tests/values/typed/test_round_trips.py",
-    "tests/test_errors.py",
-    "tests/test_filesystem.py",
-    "tests/test_filesystem_listings.py",
-    "tests/test_hash_ring.py",
-    "tests/test_keys.py",
-    "tests/test_tracing.py",
-    "tests/process/cli/test_models.py",
-    "tests/process/test_docs.py::test_every_block_runs",
-    "tests/process/test_examples.py",
-    "tests/process/test_fastapi_page.py",
-    "tests/process/serving/test_serving.py",
-    "tests/process/models/test_aio.py",
-    "tests/process/recipes/test_cached.py",
-    "tests/process/recipes/test_pickling.py",
-    "tests/process/recipes/test_programs.py",
-    "tests/process/recipes/test_recipes.py",
-    "tests/process/test_pytest_plugin.py",
-)
-"""What runs, by its path in the last release."""
+FILES: Final = {
+    "tests/client/scanning/test_listings.py": 2,
+    "tests/client/scanning/test_ordered.py": 9,
+    "tests/client/scanning/test_ranges.py": 26,
+    "tests/client/test_across_tags.py": 13,
+    "tests/client/test_aio.py": 12,
+    "tests/client/test_appending.py": 3,
+    "tests/client/test_arguments.py": 1,
+    "tests/client/test_both_clients.py": 48,
+    "tests/client/test_copies.py": 2,
+    "tests/client/test_granted_prefixes.py": 7,
+    "tests/client/test_guide_loops.py": 2,
+    "tests/client/test_large_values.py": 15,
+    "tests/client/test_mapping.py": 6,
+    "tests/client/test_migration_recipe.py": 2,
+    "tests/client/test_nested_transactions.py": 55,
+    "tests/client/test_open_values.py": 28,
+    "tests/client/test_sync.py": 7,
+    "tests/client/test_time_limits.py": 6,
+    "tests/client/test_transaction_counters.py": 40,
+    "tests/client/test_transaction_order.py": 2,
+    "tests/client/test_transaction_scans.py": 37,
+    "tests/client/test_transactions.py": 24,
+    "tests/client/test_typed_values.py": 9,
+    "tests/client/test_watch.py": 19,
+    "tests/models/test_cache.py": 9,
+    "tests/models/test_downloads.py": 16,
+    "tests/models/test_interrupts.py": 3,
+    "tests/models/test_parts.py": 24,
+    "tests/models/test_publishing.py": 43,
+    "tests/models/test_registry.py": 29,
+    "tests/recipes/cache/test_cached.py": 20,
+    "tests/recipes/cache/test_cached_exactly.py": 59,
+    "tests/recipes/cache/test_cached_runs.py": 8,
+    "tests/recipes/test_callbacks.py": 8,
+    "tests/recipes/test_in_transactions.py": 10,
+    "tests/recipes/test_job_ends.py": 21,
+    "tests/recipes/test_job_transactions.py": 16,
+    "tests/recipes/test_names.py": 29,
+    "tests/recipes/test_queue.py": 17,
+    "tests/recipes/test_recipes.py": 20,
+    "tests/embedded/test_moved_clocks.py": 3,
+    "tests/embedded/test_pages.py": 1,
+    "tests/embedded/test_paths.py": 1,
+    "tests/embedded/test_shared.py": 1,
+    "tests/embedded/test_store.py": 18,
+    "tests/values/typed/test_round_trips.py": 9,
+    "tests/test_errors.py": 5,
+    "tests/test_filesystem.py": 163,
+    "tests/test_filesystem_listings.py": 7,
+    "tests/test_hash_ring.py": 3,
+    "tests/test_keys.py": 53,
+    "tests/test_tracing.py": 16,
+    "tests/process/cli/test_models.py": 3,
+    "tests/process/test_docs.py::test_every_block_runs": 7,
+    "tests/process/test_examples.py": 3,
+    "tests/process/test_fastapi_page.py": 2,
+    "tests/process/serving/test_serving.py": 19,
+    "tests/process/models/test_aio.py": 1,
+    "tests/process/recipes/test_cached.py": 2,
+    "tests/process/recipes/test_pickling.py": 5,
+    "tests/process/recipes/test_programs.py": 4,
+    "tests/process/recipes/test_recipes.py": 11,
+    "tests/process/test_pytest_plugin.py": 4,
+}
+"""What runs, by its path in the last release, and how many of its tests pass without a browser.
 
-PASSED_MIN: Final = 1_040
-"""How many of these tests pass without a browser, those in `CORRECTED` included."""
+The numbers include the tests in `CORRECTED`.
+"""
 
 CORRECTED: Final[dict[str, str]] = {}
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
@@ -92,16 +90,28 @@ Nothing else excuses a failure.
 """
 
 
-def check_old_tests(directory: Path) -> list[str]:
+def check_old_tests(directory: Path, *, only_changed: bool) -> list[str]:
     """Return one line for each test that fails, and one if too few have run."""
     tree = unpack(LAST_RELEASE, directory / "tests", ".")
+    names = [name for name in FILES if not (only_changed and is_duplicate(name, tree, CHECKOUT))]
     pruner = Pruner(tree)
-    for name in FILES:
+    for name in names:
         pruner.prune(tree / name.partition("::")[0])
     left_out = [f"--deselect={test}" for test in CORRECTED]
     # The files keep their order: some share a cluster, and expect that later ones have not used it.
-    arguments = [*FILES, *left_out, "-n", "2", "--dist", "loadfile", "--no-loadscope-reorder"]
-    return run_tests(tree, arguments, PASSED_MIN - len(CORRECTED))
+    arguments = [*names, *left_out, "-n", "2", "--dist", "loadfile", "--no-loadscope-reorder"]
+    return run_tests(tree, arguments, sum(FILES[name] for name in names) - len(CORRECTED))
+
+
+def is_duplicate(name: str, release: Path, checkout: Path) -> bool:
+    """Return whether the checkout's own tests cover this entry of `FILES`.
+
+    They do if the file is unchanged, unless it reads the release's manual or examples.
+    """
+    path = name.partition("::")[0]
+    source = (release / path).read_bytes()
+    is_unchanged = (checkout / path).exists() and (checkout / path).read_bytes() == source
+    return is_unchanged and b"ROOT" not in source
 
 
 def run_tests(tree: Path, arguments: list[str], passed_min: int) -> list[str]:

@@ -14,7 +14,7 @@ from scripts.common.earlier_release import CHECKOUT, unpack
 from scripts.compatibility.commands import record_command
 from scripts.compatibility.comparison import breaks
 from scripts.compatibility.interface import record_of
-from scripts.compatibility.old_tests import run_tests
+from scripts.compatibility.old_tests import is_duplicate, run_tests
 from scripts.compatibility.pruning import Pruner
 from scripts.compatibility.public import public_paths
 from scripts.compatibility.python_names import record_names
@@ -230,6 +230,18 @@ def release(tmp_path):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(textwrap.dedent(text))
     return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "runs"),
+    [("a", "a", False), ("a", "b", True), ("a", None, True), ("ROOT / page", "ROOT / page", True)],
+)
+def test_ci_runs_old_tests_that_changed_or_read_the_manual(old, new, runs, tmp_path):
+    for folder, text in (("old", old), ("new", new)):
+        (tmp_path / folder).mkdir()
+        if text:
+            (tmp_path / folder / "test_a.py").write_text(text)
+    assert is_duplicate("test_a.py::test", tmp_path / "old", tmp_path / "new") != runs
 
 
 def test_old_tests_that_use_private_names_are_removed(release):
