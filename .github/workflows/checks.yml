@@ -1,4 +1,4 @@
-# The project's own checks. This workflow has not run yet; actionlint accepts it.
+# The project's own checks. This workflow has not run yet.
 name: checks
 
 on:
@@ -18,10 +18,11 @@ jobs:
         with:
           fetch-depth: 0 # the tests run earlier releases
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
       - name: All checks, as root, because some make networks and small disks
         run: |
           sudo chown -R root: .
-          sudo env CI=true bash .ci/run
+          sudo env CI=true PATH="$PATH" bash .ci/run
 
   macos:
     runs-on: macos-15
