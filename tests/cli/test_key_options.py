@@ -67,3 +67,12 @@ def test_other_options_that_select_keys_take_the_last_value_and_warn(db, tmp_pat
     status, text = run("load", tmp_path / "rows.csv", "--only", "x", "--only", "y")
     assert (status, db.get_many(["x", "y"])) == (0, {"y": "2"})
     assert "kvstore: --only is repeated" in text
+
+
+def test_a_repeated_table_and_replaced_rows_get_remarks(db, tmp_path):
+    dump = tmp_path / "shop.sql"
+    dump.write_text("COPY t (a, b) FROM stdin;\n1\t1\n1\t2\n\\.\n")
+    status, text = run("load", dump, "--table", "other", "--table", "t", "--key", "a")
+    assert (status, db.get("1")) == (0, {"a": "1", "b": "2"})
+    assert "kvstore: --table is repeated" in text
+    assert "--key FIELD,FIELD" in text

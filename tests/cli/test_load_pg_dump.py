@@ -137,3 +137,30 @@ def test_a_table_that_cannot_be_read_is_refused_with_advice(dump, options, advic
 def test_a_load_resumes_only_for_the_same_table():
     assert Options(table="a").for_checkpoint() != Options(table="b").for_checkpoint()
     assert len(Options(comment="#").for_checkpoint()) == 9, "as 0.9 saved it"
+
+
+def encoded_dump(declared, codec, key):
+    return f"{HEAD}SET client_encoding = '{declared}';\n{copy('t (id)', key)}".encode(codec)
+
+
+@pytest.mark.parametrize(
+    ("declared", "codec", "key", "option"),
+    [
+        ("LATIN9", "iso8859-15", "5€", None),
+        ("WIN1251", "cp1251", "Зоя", None),
+        ("KOI8R", "koi8-r", "Зоя", None),
+        ("SJIS", "cp932", "表①", None),  # the second byte is a backslash
+        ("LATIN1", "utf-8", "Zoë", None),  # converted after the dump
+        ("LATIN1", "cp1251", "Зоя", "cp1251"),
+    ],
+)
+def test_client_encoding_is_used_instead_of_asking(declared, codec, key, option, tmp_path):
+    path = tmp_path / "shop.sql"
+    path.write_bytes(encoded_dump(declared, codec, key))
+    assert keys_in(path, [], table="t", encoding=option) == [key.encode()]
+
+
+@pytest.mark.parametrize("declared", ["SQL_ASCII", "UTF8"])
+def test_the_user_is_asked_if_client_encoding_does_not_help(declared):
+    with pytest.raises(BadRequest, match="--encoding windows-1252"):
+        read(encoded_dump(declared, "latin-1", "Zoë"), "id", table="t")

@@ -1,4 +1,4 @@
-"""The dumps of etcd and Consul, which write keys and values in base64.
+"""The exports of other stores. Those of etcd and Consul have keys and values in base64.
 
 ===============================  ===================================================================
 ``etcdctl get "" --prefix        ``{"kvs": [{"key": "Zm9v", "value": "YmFy", "mod_revision": 7,
@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import base64
 import re
+from contextlib import suppress
 from typing import Any, Final
+from uuid import UUID
 
 from kvstore.errors import BadRequest
 
@@ -55,6 +57,19 @@ def entry_of(row: Any) -> Any:
 def has_etcd_lease(row: Any) -> bool:
     """Return whether this is a row of etcd that would expire there. A dump does not say when."""
     return isinstance(row, dict) and bool(row.get("lease")) and row.keys() >= _OF_ETCD
+
+
+def mongodb_id_text(field: dict[Any, Any]) -> str | None:
+    """Return the text of an ObjectId, integer or UUID in MongoDB's Extended JSON, or else None."""
+    match list(field.items()):
+        case [("$oid" | "$numberInt" | "$numberLong", str(text))]:
+            return text
+        case [("$binary", {"subType": "04", "base64": str(encoded)})]:
+            with suppress(ValueError):
+                return str(UUID(bytes=base64.b64decode(encoded, validate=True)))
+        case _:
+            pass
+    return None
 
 
 def refuse_dynamodb(document: dict[Any, Any]) -> None:

@@ -11,6 +11,7 @@ versions of pg_dump give the schema in ``SET search_path`` instead. With
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections import deque
 from contextlib import suppress
@@ -38,6 +39,9 @@ _OPENING: Final = re.compile(r"""--|/\*|['"]|(?<![\w$])\$(?!\d)\w*\$""")
 _SCRIPT: Final = re.compile(
     r"(?:\s|--.*|\\.*)*+(?:SET .*;|BEGIN;|CREATE TABLE |COPY .* FROM stdin)"
 )
+_CLIENT_ENCODING: Final = re.compile(r"^SET client_encoding = '(\w+)';", re.MULTILINE | re.ASCII)
+_CODECS: Final = {"KOI8R": "koi8-r", "KOI8U": "koi8-u", "SJIS": "cp932"}
+"""Python's names for encodings of PostgreSQL. WINnnn is cpnnn, and the other names are the same."""
 _OF_PG_DUMPALL: Final = "-- PostgreSQL database cluster dump"
 
 
@@ -64,6 +68,23 @@ class Copy(NamedTuple):
 def is_script(begin: str) -> bool:
     """Return whether a text begins like a dump: with an SQL statement, after any comments."""
     return _SCRIPT.match(begin) is not None
+
+
+def declared_encoding(head: bytes) -> str | None:
+    """Return the codec for the ``client_encoding`` that the first bytes of a script set.
+
+    Return None for other files, for UTF-8, and if Python has no such codec, as for SQL_ASCII.
+    """
+    begin = head.decode("ascii", errors="replace")
+    found = _CLIENT_ENCODING.search(begin)
+    if found is None or not is_script(begin):
+        return None
+    name = found[1].upper()
+    try:
+        codec = codecs.lookup(_CODECS.get(name, name.replace("WIN", "cp"))).name
+    except LookupError:
+        return None
+    return None if codec == "utf-8" else codec
 
 
 def table_names(lines: Iterator[Line]) -> list[str]:

@@ -1,7 +1,7 @@
 """The rows of an import, whatever the format of their file.
 
 A row is either an *entry*, with the fields ``key``, ``value`` and sometimes ``expires_at`` and
-``content_type``, or any object of which one field is the key. In the second case the whole object
+``content_type``, or any object whose key is in named fields. In the second case the whole object
 is the value, so no field is lost. An entry with other fields is refused, because there is no place
 for them in the store.
 
@@ -16,15 +16,18 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import datetime
 from difflib import get_close_matches
+from functools import cache
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import Raw, Struct
 
+from kvstore.cli.files.other_stores import mongodb_id_text
 from kvstore.client.flows import check_content_type, ttl_ms_of
 from kvstore.client.large_values.uploads import is_large
 from kvstore.cluster.operations import Put
 from kvstore.errors import BadRequest
+from kvstore.keys import join
 from kvstore.values.codec import check_key, check_keys, pack_value, pack_values
 
 if TYPE_CHECKING:
@@ -92,8 +95,8 @@ AnyRow = Row | Piece | BadRow
 class Shape(NamedTuple):
     """The options that say how input rows become keys and values.
 
-    ``key_field`` is the field with the key, or None if each row has the fields ``key`` and
-    ``value``. ``prefix`` is put before every key.
+    ``key_field`` is the text of ``--key`` (see `key_fields`), or None if each row has the fields
+    ``key`` and ``value``. ``prefix`` is put before every key.
     """
 
     key_field: str | None = None
@@ -101,8 +104,24 @@ class Shape(NamedTuple):
 
     @property
     def wanted(self) -> str:
-        """The name of the field that holds the key, which every input row must have."""
+        """The field, or comma-separated fields, in which every input row must have its key."""
         return "key" if self.key_field is None else self.key_field
+
+
+@cache
+def split_fields(wanted: str) -> tuple[str, ...]:
+    """Split a comma-separated list of field names. Any other text is one name.
+
+    >>> split_fields("invoice, item"), split_fields("invoice,")
+    (('invoice', 'item'), ('invoice,',))
+    """
+    names = tuple(name.strip() for name in wanted.split(","))
+    return names if len(names) > 1 and all(names) else (wanted,)
+
+
+def key_fields(wanted: str, names: Collection[str]) -> tuple[str, ...]:
+    """Return the fields that form a row's key: the one named ``wanted``, or else those it lists."""
+    return (wanted,) if wanted in names else split_fields(wanted)
 
 
 def make_rows(first: int, found: list[Any], shape: Shape) -> list[AnyRow]:
@@ -136,11 +155,10 @@ def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
     """
     if not isinstance(fields, dict):
         raise BadRequest(f"a row must be an object, not {_type_name(fields)}")
-    if shape.wanted not in fields:
-        raise BadRequest(missing_key(shape, list(fields)))
     if shape.key_field is not None:
-        name = _key_text(fields[shape.key_field], shape.key_field)
-        return _checked(number, shape.prefix + name, fields)
+        return _checked(number, shape.prefix + _key_of(fields, shape), fields)
+    if "key" not in fields:
+        raise BadRequest(missing_key(shape, fields))
     if "value" not in fields and "size" in fields:
         raise BadRequest("this row has only the size of a large value: export it with kvstore dump")
     if "value" not in fields:
@@ -161,6 +179,15 @@ def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
         raise BadRequest(f"the content type must be text, not {content_type!r:.40}")
     expires_at = _datetime(fields.get("expires_at"))
     return _checked(number, key, fields["value"], expires_at, content_type, place)
+
+
+def _key_of(fields: dict[Any, Any], shape: Shape) -> str:
+    """Return the key of a row that is stored as a whole, without the prefix."""
+    try:
+        texts = [_key_text(fields[name], name) for name in key_fields(shape.wanted, fields)]
+    except KeyError:
+        raise BadRequest(missing_key(shape, fields)) from None
+    return texts[0] if len(texts) == 1 else join(*texts)
 
 
 def _checked(
@@ -217,12 +244,13 @@ def fits(cells: list[str], names: list[str]) -> bool:
 
 
 def missing_key(shape: Shape, names: Collection[str]) -> str:
-    """Return the error message for a row whose fields ``names`` lack the key field."""
+    """Return the error message for a row whose fields ``names`` lack a key field."""
     known = [str(name) for name in names]
     if shape.key_field is not None:
-        near = get_close_matches(shape.key_field, known, n=1)
+        missing = next(name for name in split_fields(shape.key_field) if name not in names)
+        near = get_close_matches(missing, known, n=1)
         hint = f"; did you mean {near[0]}?" if near else f"; the fields are {listed(known)}"
-        return f"there is no field {shape.key_field!r}{hint}"
+        return f"there is no field {missing!r}{hint}"
     return (
         "there is no 'key'; add --key FIELD with the field that has the keys, to store whole rows "
         f"under them (the fields are {listed(known)})"
@@ -246,6 +274,8 @@ def listed(names: list[str]) -> str:
 
 
 def _key_text(key: Any, field: str) -> str:
+    if isinstance(key, dict):
+        key = mongodb_id_text(key) or key
     if isinstance(key, float) and key.is_integer():  # pandas writes 5 as 5.0 beside empty cells
         key = int(key)
     if isinstance(key, bool) or not isinstance(key, str | int):

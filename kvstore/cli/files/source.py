@@ -139,18 +139,20 @@ class Source(io.RawIOBase):
                 raise BadRequest(f"{self.name} {advice}")
         return head
 
-    def text(self, encoding: str | None) -> io.TextIOWrapper:
+    def text(self, encoding: str | None, declared: str | None = None) -> io.TextIOWrapper:
         """Return the content as text, with its line ends unchanged.
 
         Bytes that are not valid become surrogate characters, which `check_text` finds.
 
         Args:
             encoding: The encoding to use if the file has no byte-order mark. None detects it.
+            declared: The encoding that the content names. It is used only if detection fails,
+                because a file that was converted to UTF-8 still names its old encoding.
 
         Raises:
             BadRequest: The encoding is not certain, or does not exist.
         """
-        encoding = marked_encoding(self.head()) or encoding or self._find_encoding()
+        encoding = marked_encoding(self.head()) or encoding or self._find_encoding(declared)
         return _as_text(self.buffered, encoding)
 
     @contextmanager
@@ -184,11 +186,11 @@ class Source(io.RawIOBase):
                 "Set TMPDIR to another directory, or load a file instead of a pipe"
             ) from None
 
-    def _find_encoding(self) -> str:
-        """Return the text encoding of the input.
+    def _find_encoding(self, declared: str | None) -> str:
+        """Return the text encoding of the input, or ``declared`` if it cannot be detected.
 
         For a regular file, the encoding is detected from the whole content. A pipe can be read only
-        once, so it must be UTF-8, and only its first bytes are checked.
+        once, so only its first bytes are checked.
         """
         try:
             if self.status is not None:
@@ -198,6 +200,8 @@ class Source(io.RawIOBase):
             find_encoding(io.BytesIO(head[: head.rfind(b"\n") + 1]))
             return "utf-8"
         except UnknownEncoding as error:
+            if declared is not None:
+                return declared
             raise BadRequest(_ask_for_encoding(self.name, error)) from None
 
     def _reopen(self) -> IO[bytes]:
