@@ -1,0 +1,76 @@
+"""How `load` waits for a cluster that is slow, overloaded or briefly unavailable.
+
+A load could repeat a failed call, but its writes would then get new operation ids. A late first
+attempt could overwrite a later write, and a conditional put could conflict with itself. Within one
+call, each write keeps its id and its log position (rule 5 of `protocol.md`). So the calls get more
+time instead, and a load never repeats one.
+
+The client logs the cause when it retries. On a slow link, however, a single attempt can take the
+whole time. So a thread reports the wait as well.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client.delays import DelayLog
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from kvstore.client import Client
+
+RETRY_S: Final = 60.0
+"""Covers a restart of the nodes, and is well below the five minutes in which an upload expires."""
+
+CHECK_EVERY_S: Final = 1.0
+
+
+def extend_retries(client: Client, timeout_s_min: float) -> float:
+    """Connect, and let all later calls retry for at least this long. Return their timeout.
+
+    They also retry after an overload without a budget, so the client must have only one caller.
+
+    Raises:
+        Unavailable: no node answered within the client's original timeout.
+    """
+    client._run(lambda core, deadline: core.ready(deadline), None)
+    client._core._budget.remove_limit()
+    driver = client._driver
+    driver.timeout = max(driver.timeout, timeout_s_min)
+    return driver.timeout
+
+
+class Outages:
+    """Makes the writes of one load wait for the cluster, and tells the user when they do."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._delays = DelayLog(time.monotonic)
+
+    @contextmanager
+    def tolerated(self) -> Iterator[None]:
+        """Enclose the write of one batch, or of one piece of a large value.
+
+        Raises:
+            Unavailable: The cluster has never answered. Only ``--timeout`` applies until it does.
+        """
+        timeout_s = extend_retries(self._client, RETRY_S)
+        done = threading.Event()
+        try:
+            threading.Thread(target=self._report, args=(done, timeout_s), daemon=True).start()
+            yield
+        finally:
+            done.set()
+
+    def _report(self, done: threading.Event, timeout_s: float) -> None:
+        since = time.monotonic()
+        cause = (
+            "a node or the network is slow or unavailable; the load stops if a write is not "
+            f"confirmed within {timeout_s:g} s"
+        )
+        while not done.wait(CHECK_EVERY_S):
+            self._delays.warn("the load", "waiting", since, cause)
