@@ -59,6 +59,13 @@ def test_a_field_with_a_comma_in_its_name_wins(content):
     assert list(good) == ["x:y"]
 
 
+def test_a_header_that_could_be_one_column_gets_a_remark():
+    notes = []
+    assert read("a,b\n1,2\n", "a,b", notes=notes) == ({"1:2": {"a": "1", "b": "2"}}, {})
+    assert "--delimiter tab" in notes[0]
+    assert read("a,b\n1,2\n", "a,b", delimiter="tab") == ({"1,2": {"a,b": "1,2"}}, {})
+
+
 def test_a_row_with_an_empty_key_field_is_left_out():
     _, bad = read("a,b\n1,2\n1,\n", "a,b")
     assert bad == {3: "the field 'b' is empty"}
