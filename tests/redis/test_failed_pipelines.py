@@ -33,7 +33,7 @@ async def test_writes_with_an_unknown_outcome_are_not_repeated(db, store, monkey
 
 
 async def test_every_read_gets_the_error(db, store, monkeypatch):
-    monkeypatch.setattr(store, "read", AsyncMock(side_effect=Unavailable("no quorum")))
+    monkeypatch.setattr(store, "read_snapshot", AsyncMock(side_effect=Unavailable("no quorum")))
     async with db.pipeline(transaction=False) as pipe:
         replies = await pipe.get("a").get("b").execute(raise_on_error=False)
     assert ["no quorum" in str(reply) for reply in replies] == [True, True]

@@ -141,7 +141,8 @@ async def test_a_gateway_that_never_loses_a_race_has_to_take_turns_too(gateways,
     await fast.mset({f"job:{number}": number for number in range(200)})
     await slow.ping()
     (slow_store,), (fast_store,) = (server.gateway.stores for server in gateways.servers)
-    read, take_turn, has_to_wait, pops = slow_store.read, fast_store.take_turn, asyncio.Event(), []
+    read, take_turn = slow_store.read_snapshot, fast_store.take_turn
+    has_to_wait, pops = asyncio.Event(), []
 
     async def wait_for_turn(*arguments):
         has_to_wait.set()
@@ -156,7 +157,7 @@ async def test_a_gateway_that_never_loses_a_race_has_to_take_turns_too(gateways,
         return found
 
     monkeypatch.setattr(fast_store, "take_turn", wait_for_turn)
-    monkeypatch.setattr(slow_store, "read", read_too_slowly)
+    monkeypatch.setattr(slow_store, "read_snapshot", read_too_slowly)
     script = "return redis.call('GET', 'job:' .. redis.call('LPOP', KEYS[1]))"
     job = await slow.eval(script, 1, "jobs")
     assert job not in await asyncio.gather(*pops)

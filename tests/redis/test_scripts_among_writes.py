@@ -110,21 +110,22 @@ async def test_a_script_ends_although_pages_change_while_it_follows_them(gateway
     await rewrite_chain()
     await db.exists("chain")
     (store,) = gateways.servers[0].gateway.stores
-    read = store.read
+    read = store.read_snapshot
 
     async def read_after_a_rewrite(keys):
         assert rewrites < 100, "the script starves"
-        if await read([tag_of(0) + LOCK]) == [None]:
+        if await store.read([tag_of(0) + LOCK]) == [None]:
             await rewrite_chain()
         return await read(keys)
 
-    monkeypatch.setattr(store, "read", read_after_a_rewrite)
+    monkeypatch.setattr(store, "read_snapshot", read_after_a_rewrite)
     follow = """
         local field = 0
         while field < 20 do field = tonumber(redis.call('HGET', KEYS[1], field):sub(1, 2)) end
         return field
     """
     assert await db.eval(follow, 1, "chain") == 20
+    assert rewrites > 1
 
 
 @pytest.mark.long
