@@ -114,7 +114,8 @@ async def test_a_script_ends_although_pages_change_while_it_follows_them(gateway
 
     async def read_after_a_rewrite(keys):
         assert rewrites < 100, "the script starves"
-        if await store.read([tag_of(0) + LOCK]) == [None]:
+        (lock,), _ = await read([tag_of(0) + LOCK])
+        if lock is None:
             await rewrite_chain()
         return await read(keys)
 

@@ -15,7 +15,6 @@ from kvstore.client.lowlevel import (
     shown,
 )
 from kvstore.cluster.operations import Absent, Atomic, Conflict, Done, Found, Get
-from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record
 from kvstore.redis.storage.clock import Clock
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
     from kvstore.client import AsyncWatch
     from kvstore.client.lowlevel import Outcome, Target
-    from kvstore.cluster.operations import Check, Delete, Operation, Put, PutManifest
+    from kvstore.cluster.operations import Check, Delete, Put, PutManifest
     from kvstore.cluster.records import Record
 
     Write = Put | PutManifest | Delete | Check
@@ -74,16 +73,8 @@ class Store:
         Raises:
             KVError: a key could not be read.
         """
-        self.reads += 1
-        deadline = self._driver.deadline(None)
-        if len(keys) == 1:
-            outcomes = [await self._driver.execute(Get(keys[0]), keys[0], deadline)]
-        else:
-            ops: list[Operation] = list(map(Get, keys))
-            await self._driver.run(self._core.ready(deadline))
-            slots = [slot_of(keys[0], self._core.table.slot_count)] * len(keys)
-            outcomes = await self._driver.run(self._core.execute(ops, slots, deadline))
-        return [*map(_record, outcomes, keys)]
+        records, _ = await self.read_snapshot(keys)
+        return records
 
     async def read_snapshot(self, keys: Sequence[bytes]) -> tuple[list[Record | None], int]:
         """Ask for the records of keys that share a slot, as they were at one moment.
@@ -95,11 +86,12 @@ class Store:
         Raises:
             KVError: a key could not be read.
         """
-        if len(keys) == 1:
-            return await self.read(keys), 1
         self.reads += 1
-        reading = self._core.read_snapshot(keys, self._driver.deadline(None))
-        outcomes, snapshot_count = await self._driver.run(reading)
+        deadline = self._driver.deadline(None)
+        if len(keys) == 1:
+            (key,) = keys
+            return [_record(await self._driver.execute(Get(key), key, deadline), key)], 1
+        outcomes, snapshot_count = await self._driver.run(self._core.read_snapshot(keys, deadline))
         return [*map(_record, outcomes, keys)], snapshot_count
 
     async def keys(self, prefix: bytes) -> list[bytes]:
