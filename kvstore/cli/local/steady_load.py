@@ -1,14 +1,15 @@
 """A small steady load that measures how a fault affects a client: pauses and lost writes.
 
-One thread writes rising numbers to a few keys and reads them back. If a read returns an older
-number than the last one that was acknowledged, that write is *lost*. This must never happen.
+One thread writes rising numbers to a few keys, and reads each key before it overwrites it. The read
+must return the last acknowledged number, or that of a write with an unknown outcome, which may take
+effect late. Otherwise the acknowledged write is *lost*. This must never happen.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from kvstore.client import connect
 from kvstore.errors import KVError, OutcomeUnknown
@@ -19,8 +20,13 @@ if TYPE_CHECKING:
 KEYS: Final = [f"up:load:{n}" for n in range(64)]
 PAUSE_S: Final = 0.002
 TTL_S: Final = 3_600
-READ_EVERY: Final = 8
 WINDOW_S: Final = 2.0
+
+
+class _Write(NamedTuple):
+    number: int
+    expires_at: float
+    """The earliest expiry, on the wall clock, which also advances while the computer sleeps."""
 
 
 class SteadyLoad:
@@ -33,7 +39,8 @@ class SteadyLoad:
         self._url = url
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="steady load", daemon=True)
-        self._acknowledged: dict[str, int] = {}
+        self._unchecked: dict[str, _Write] = {}
+        self._unknown_numbers: list[int] = []
         self._times: list[float] = []
         self.writes = 0
         self.lost = 0
@@ -78,18 +85,19 @@ class SteadyLoad:
                 number += 1
                 key = KEYS[number % len(KEYS)]
                 try:
+                    self._check(client, key)
+                    write = _Write(number, expires_at=time.time() + TTL_S)
                     client.put(key, number, ttl=TTL_S)
-                    self._acknowledged[key] = number
+                    self._unchecked[key] = write
                     self.writes += 1
                     now = time.monotonic()
                     pause_s = now - (self._last_success or now)
                     self._pause_longest_s = max(self._pause_longest_s, pause_s)
                     self._last_success = now
                     self._times = [*self._times[-2_000:], now]
-                    if number % READ_EVERY == 0:
-                        self._check(client, KEYS[(number * 7) % len(KEYS)])
                 except OutcomeUnknown as error:
                     self.unknown += 1
+                    self._unknown_numbers.append(number)
                     self.last_error = str(error)
                 except KVError as error:
                     self.failed += 1
@@ -97,6 +105,11 @@ class SteadyLoad:
                 self._stopping.wait(PAUSE_S)
 
     def _check(self, client: Client, key: str) -> None:
-        expected = self._acknowledged.get(key, 0)
-        if client.get(key, 0) < expected:
+        """Read the key's last acknowledged write back, and count it if it is lost."""
+        if key not in self._unchecked:
+            return
+        found = client.get(key)
+        write = self._unchecked.pop(key)
+        may_have_expired = time.time() >= write.expires_at
+        if found != write.number and found not in self._unknown_numbers and not may_have_expired:
             self.lost += 1
