@@ -100,7 +100,22 @@ def faults(directory: Path, runs: int, *, tls: bool) -> str:
                 freeze(found, node, load, rows)
                 if run % NODES == 0:
                     rolling_restart(found, load, rows)
-        return f"{load.summary(load.lost())}\n{table(rows)}"
+        return checked_report(load, rows)
+
+
+def checked_report(load: Load, rows: Rows) -> str:
+    """Read all writes back, and return the figures of the faults.
+
+    Raises:
+        click.ClickException: A write was lost, or a call failed.
+    """
+    lost = load.lost()
+    report = f"{load.summary(lost)}\n{table(rows)}"
+    if lost or load.errors:
+        raise click.ClickException(
+            f"one faulty node must lose no write and fail no call:\n{report}"
+        )
+    return report
 
 
 def recovery(directory: Path, keys: int, *, tls: bool) -> str:

@@ -1,9 +1,8 @@
 """The load under which faults are measured. It notes each call, and finds lost writes.
 
-It has one key in each slot, and writes these keys over and over with clients in their default
-settings: tasks of an asyncio client put single keys, and threads with blocking clients put many
-keys at a time. A value is the number of the round in which it was written. In the end each key must
-hold the newest acknowledged number, or a newer one whose write got no answer.
+In each round it writes new keys to every slot, with clients in their default settings: tasks of an
+asyncio client put single keys, and threads with blocking clients put many keys at a time. A value
+is the number of its round. In the end, every acknowledged write is read back.
 `scripts.faults.pauses` says what the callers noticed.
 """
 
@@ -12,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
@@ -21,6 +21,7 @@ from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import PartialFailure
 from scripts.faults.pauses import Call, Observation, observe
+from scripts.faults.read_back import wrong_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,6 +64,8 @@ class Load:
         slot_count: Its number of slots.
         rest_s: How long a caller rests after each call.
         small: Make only the calls of single keys, and let half of them be gets.
+        overwrite: Use the same keys in each round, so that the store keeps its size. Such a load
+            cannot find lost writes.
     """
 
     def __init__(
@@ -72,7 +75,9 @@ class Load:
         rest_s: float = 0.0,
         *,
         small: bool = False,
+        overwrite: bool = False,
     ) -> None:
+        self._overwrites = overwrite
         self._is_small = small
         self._url = url
         self._rest_s = rest_s
@@ -80,26 +85,29 @@ class Load:
         self._single = one_key_per_slot(slot_count, "one:")
         self._many = one_key_per_slot(slot_count, "many:")
         self._stopping = threading.Event()
-        self._threads: list[threading.Thread] = []
+        self._pool = ThreadPoolExecutor(1 + THREADS)
+        self._callers: list[Future[None]] = []
         self.calls: list[Call] = []
         self.errors: list[FailedCall] = []
         self.acknowledged: dict[str, int] = {}
-        self.attempted: dict[str, int] = {}
 
     def __enter__(self) -> Self:
         """Start the callers."""
-        self._threads = [threading.Thread(target=asyncio.run, args=(self._singles(),))]
+        self._callers = [self._pool.submit(lambda: asyncio.run(self._singles()))]
         for number in range(0 if self._is_small else THREADS):
-            self._threads.append(threading.Thread(target=self._batches, args=(number,)))
-        for thread in self._threads:
-            thread.start()
+            self._callers.append(self._pool.submit(self._batches, number))
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop the callers after the calls that are in progress."""
+        """Stop the callers after their current calls. If a caller has crashed, raise its error."""
         self._stopping.set()
-        for thread in self._threads:
-            thread.join()
+        self._pool.shutdown()
+        for caller in self._callers:
+            caller.result()
+
+    def _key(self, tag: str, number: int) -> str:
+        """Return the key that the round with this number writes to the slot of ``tag``."""
+        return tag if self._overwrites else f"{{{tag}}}{number}"
 
     async def _singles(self) -> None:
         async with kvstore.connect_async(self._url) as client:
@@ -123,11 +131,11 @@ class Load:
                 self.calls.append(Call(begin, time.monotonic(), (slot,), is_read))
                 await asyncio.sleep(self._rest_s)
 
-    async def _call(self, client: AsyncClient, key: str, number: int, *, is_read: bool) -> None:
+    async def _call(self, client: AsyncClient, tag: str, number: int, *, is_read: bool) -> None:
         if is_read:
-            await client.get(key)
+            await client.get(self._key(tag, number - 1))
             return
-        self.attempted[key] = number
+        key = self._key(tag, number)
         await client.put(key, [number, VALUE_PADDING])
         self.acknowledged[key] = number
 
@@ -142,8 +150,7 @@ class Load:
                     if self._stopping.is_set():
                         return
                     some = slots[at : at + BATCH_KEYS]
-                    keys = [self._many[slot] for slot in some]
-                    self.attempted.update(dict.fromkeys(keys, number))
+                    keys = [self._key(self._many[slot], number) for slot in some]
                     begin = time.monotonic()
                     try:
                         client.put_many({key: [number, VALUE_PADDING] for key in keys})
@@ -182,18 +189,8 @@ class Load:
         return "\n".join([*lines, *(f"    {call}" for call in self.errors[:3])])
 
     def lost(self) -> list[str]:
-        """List the keys whose value is older than the last acknowledged write, or unknown."""
+        """List the keys whose acknowledged write is not in the store."""
+        assert not self._overwrites, "later writes would hide a loss"
+        expected = {key: [number, VALUE_PADDING] for key, number in self.acknowledged.items()}
         with kvstore.connect(self._url, timeout=30) as client:
-            wrong = []
-            keys = list(self.acknowledged)
-            for at in range(0, len(keys), 2_000):
-                some = keys[at : at + 2_000]
-                held = client.get_many(some)
-                wrong += [
-                    key
-                    for key in some
-                    if not self.acknowledged[key]
-                    <= held.get(key, [0, ""])[0]
-                    <= self.attempted[key]
-                ]
-            return wrong
+            return wrong_keys(client, expected)

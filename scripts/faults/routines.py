@@ -293,11 +293,13 @@ class Findings:
 
     Attributes:
         rows: One for each routine.
+        writes: The number of acknowledged writes.
         lost: The keys whose acknowledged writes were lost.
         unannounced: A line for each error that the manual does not announce, with its routine.
     """
 
     rows: list[Row]
+    writes: int
     lost: list[str]
     unannounced: list[str]
 
@@ -352,9 +354,10 @@ def run(
                 say(f"{name}: {time.monotonic() - begin:.0f} s")
                 time.sleep(AFTER_S)
                 rows.append(Row(name, load.observe(begin, time.monotonic()), said))
+                assert rows[-1].load.calls, f"{name}: no call succeeded: {load.errors[-1:]}"
         lost = load.lost()
         say(load.summary(lost))
-    return Findings(rows, lost, unannounced(load.errors, periods))
+    return Findings(rows, len(load.acknowledged), lost, unannounced(load.errors, periods))
 
 
 def table(rows: list[Row]) -> str:
@@ -382,7 +385,7 @@ def main(slots: int, page: Path | None) -> None:
     with measuring() as directory:
         said = [*examine(directory).lines(), ""]
         found = run(directory, slots, lambda line: click.echo(line, err=True))
-    said.append(f"{len(found.lost)} acknowledged writes were lost")
+    said.append(f"{len(found.lost):,} of {found.writes:,} acknowledged writes were lost")
     if found.unannounced:
         said.append(f"{len(found.unannounced)} errors that the manual does not announce, such as:")
         commonest = Counter(found.unannounced).most_common(ERRORS_SHOWN_MAX)

@@ -13,6 +13,8 @@ import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+import psutil
+
 from kvstore.errors import Unavailable
 from scripts.common.figures import columns
 
@@ -58,6 +60,9 @@ def freeze(cluster: LocalCluster, node: LocalNode, load: Load, rows: Rows) -> No
     """Freeze a node with SIGSTOP, then continue it with SIGCONT."""
     name = "freeze"
     begin = fault(load, rows, name, lambda: node.signal(signal.SIGSTOP))
+    assert node.process is not None
+    status = psutil.Process(node.process.pid).status()
+    assert status == psutil.STATUS_STOPPED, f"{node.name} is {status}, not frozen"
     thaw = lambda: node.signal(signal.SIGCONT)  # noqa: E731
     come_back(cluster, load, rows, f"return after {name}", begin, thaw)
 

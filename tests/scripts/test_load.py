@@ -15,7 +15,6 @@ def test_a_call_in_which_every_key_failed_does_not_end_a_pause() -> None:
         unused.bind(("127.0.0.1", 0))
         url = f"kv://127.0.0.1:{unused.getsockname()[1]}/?timeout=0.2"
         with Load(url, 64, rest_s=0.05) as load:
-            wait_for(lambda: {k for k in load.attempted if "many" in k}, "it has begun")
             wait_for(lambda: len(load.errors) > 64, "calls of both kinds have failed")
     assert load.calls == []
     assert load.acknowledged == {}

@@ -1,8 +1,8 @@
 """A client that writes during a step, and the check that no acknowledged write is lost.
 
-Unlike `scripts.faults.load`, it is light enough for emulated nodes, and never overwrites a key, so
-that a later write cannot hide a lost one. Each acknowledged key is appended to a file, the ledger.
-So each step also checks the writes of all earlier steps, even those of an earlier command.
+Unlike `scripts.faults.load`, it is light enough for emulated nodes. Each acknowledged key is
+appended to a file, the ledger. So each step also checks the writes of all earlier steps, even those
+of an earlier command.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, Self
 
 import kvstore
+from scripts.faults.read_back import wrong_keys
 from tests.support.waiting import wait_for
 from tests.vms.lab import TIMEOUT_S
 from tests.vms.terminal import WAIT_S
@@ -23,7 +24,6 @@ _CONNECT_TIMEOUT_S: Final = 15
 _REST_S: Final = 0.5
 _WRITES_MIN: Final = 20
 """Before and after the step, which shows that the cluster works."""
-_READ_KEYS: Final = 200
 
 
 def connect(timeout_s: float) -> kvstore.Client:
@@ -75,8 +75,4 @@ class Writer:
 
 def lost(db: kvstore.Client, ledger: Path) -> list[str]:
     """Return the keys of the ledger that are missing or have a wrong value."""
-    keys = ledger.read_text().split()
-    found = {}
-    for start in range(0, len(keys), _READ_KEYS):
-        found |= db.get_many(keys[start : start + _READ_KEYS])
-    return [key for key in keys if found.get(key) != key]
+    return wrong_keys(db, {key: key for key in ledger.read_text().split()})

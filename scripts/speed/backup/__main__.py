@@ -119,7 +119,7 @@ def measure(directory: Path, keys: int, large_mib: int, quiet_seconds: float) ->
         with kvstore.connect(cluster.url, timeout=60) as db:
             fill(db, keys, large_mib)
         back_up = partial(run, "backup", "--url", cluster.url, str(folder))
-        with Load(cluster.url, small=True) as load:
+        with Load(cluster.url, small=True, overwrite=True) as load:
             alone = load.during(partial(time.sleep, quiet_seconds))
             beside = load.during(lambda: cells.update(backup=back_up()))
         cells["small calls of others meanwhile, p99"] = (
