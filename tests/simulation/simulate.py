@@ -18,6 +18,7 @@ from typing import NamedTuple
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from tests.simulation.observer import changes_of
 from tests.simulation.plan import (
     Plan,
     draw_whole_plan,
@@ -35,6 +36,18 @@ RUN_SEEDS = 10
 AGAIN_SEEDS = 50
 """One seed out of this many runs twice, and both runs must be the same."""
 
+WORK_DUE = {
+    "faults": 5,
+    "writes": 5,
+    "transactions": 30,
+    "watched_keys": 50,
+    "progress_seconds": 100,
+    "losses": 200,
+    "backups": 200,
+    "points": 200,
+}
+"""A field of `Summary`, and the number of seeds of which at least one must have such work."""
+
 
 class Summary(NamedTuple):
     """The result of a seed."""
@@ -45,6 +58,9 @@ class Summary(NamedTuple):
     cpu_seconds: float
     operations: int
     answered: int
+    writes: int
+    """Acknowledged ones."""
+    watched_keys: int
     faults: int
     losses: int
     serving_seconds: float
@@ -80,6 +96,8 @@ def run_seed(seed: int) -> Summary:
         time.process_time() - began,
         len(events),
         answered,
+        sum(bool(changes_of(event)) for event in events),
+        sum(len(observer.copy) for observer in world.observers),
         world.chaos.count,
         world.chaos.losses,
         world.serving_seconds,
@@ -97,6 +115,15 @@ def run_seeds(seeds: range) -> list[Summary]:
     summaries = [run_seed(seed) for seed in seeds]
     gc.collect()
     return summaries
+
+
+def missing_work(summaries: list[Summary]) -> list[str]:
+    """Return the kinds of work that no seed has done, although chance cannot explain that."""
+    return [
+        name
+        for name, seeds_min in WORK_DUE.items()
+        if len(summaries) >= seeds_min and not any(getattr(one, name) for one in summaries)
+    ]
 
 
 def quiet() -> None:
@@ -131,6 +158,8 @@ def main(seeds: str, jobs: int, shrink: bool, log: Path | None) -> None:
         log_name = f"seed-{summary.seed}.txt"
         click.echo(f"see it: make simulate SEEDS={summary.seed} SHRINK=1 LOG={log_name}", err=True)
     click.echo(_total(summaries, time.perf_counter() - began))
+    if missing := missing_work(summaries):
+        raise click.ClickException(f"the run proves too little: no seed had {', '.join(missing)}")
     sys.exit(bool(bad))
 
 

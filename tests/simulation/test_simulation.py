@@ -13,8 +13,10 @@ import pytest
 
 from kvstore.cluster.slot_table import SlotTable
 from tests.simulation import planted
+from tests.simulation.observer import changes_of
 from tests.simulation.plan import draw_plan, draw_whole_plan
 from tests.simulation.planted_around import ALL, CHEAP
+from tests.simulation.plants import is_slip
 from tests.simulation.process_loop import Violation
 from tests.simulation.seeds import chunks
 from tests.simulation.shrink import Shrinker, kind_of, run, story
@@ -48,8 +50,11 @@ def _quiet() -> None:
 
 @pytest.mark.parametrize("seeds", chunks(300, size=5, quick=5))
 def test_every_promise_is_kept(seeds):
-    for seed in seeds:
-        World(seed, shortened(draw_plan(seed))).run()
+    worlds = [World(seed, shortened(draw_plan(seed))) for seed in seeds]
+    for world in worlds:
+        world.run()
+    assert any(world.chaos.count for world in worlds)
+    assert any(changes_of(event) for world in worlds for event in world.history.events)
 
 
 @pytest.mark.parametrize("seeds", chunks(80, size=2, quick=2))
@@ -160,6 +165,7 @@ def first_fault() -> tuple[int, str] | None:
     """Return the first seed that fails, and its violation."""
     for seed in range(PLANTED_SEEDS_MAX):
         _, fault = run(seed)
+        assert not is_slip(fault), fault
         if fault:
             return seed, fault
     return None
