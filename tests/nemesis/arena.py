@@ -23,6 +23,7 @@ from scripts.common import network_namespaces
 from scripts.common.cluster import new_cluster
 from scripts.common.network_namespaces import Namespaces
 from tests.nemesis.altered_node import NOTHING, set_offset
+from tests.nemesis.damage import DamageReports
 from tests.nemesis.proxies import Proxies
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ class Arena:
         self.small = self.cluster.nodes[-1]
         """The node whose disk can be filled, if `has_small_disk`."""
         self.has_small_disk = False
+        self.damage = DamageReports(directory / "nodes")
         self._exits = ExitStack()
 
     def __enter__(self) -> Self:
@@ -222,21 +224,21 @@ class Arena:
                 return f"slot {number}: {members}"
         return ""
 
-    def scrubs(self) -> dict[str, tuple[int, int]]:
-        """Return the number of full scrubs and of damaged records found, by node."""
+    def scrubs(self) -> dict[str, int]:
+        """Return the number of full scrubs of each node that answers."""
         answers = {node.name: fetch(node, "/v1/cluster/node") for node in self.nodes}
-        return {
-            name: (figures["scrub_passes_total"], figures["damage_found_total"])
-            for name, figures in answers.items()
-            if figures is not None
-        }
+        return {name: figures["scrub_passes_total"] for name, figures in answers.items() if figures}
 
-    def uncompared(self, before: dict[str, tuple[int, int]]) -> str:
-        """Return a node without two scrubs since `before`; the first may have started earlier."""
+    def uncompared(self, before: dict[str, int]) -> str:
+        """Return a node without two scrubs since `before`; the first may have started earlier.
+
+        A node that `before` lacks is added to it when it answers.
+        """
         now = self.scrubs()
-        for name, (passes, _) in before.items():
-            if now.get(name, (0, 0))[0] < passes + 2:
-                return f"{name} has not compared the copies of its slots"
+        for node in self.nodes:
+            passes = now.get(node.name)
+            if passes is None or passes < before.setdefault(node.name, passes) + 2:
+                return f"{node.name} has not compared the copies of its slots"
         return ""
 
     def wait_for(self, question: Any, seconds: float) -> str:

@@ -76,6 +76,7 @@ class Files:
         self._open: dict[int, BinaryIO] = {}
         self._lock = threading.Lock()
         self.count = 0
+        """The number of answered operations."""
 
     def write(self, rows: list[Row]) -> None:
         """Append each row to the file of its chunk."""
@@ -85,7 +86,7 @@ class Files:
         with self._lock:
             for chunk, some in by_chunk.items():
                 pickle.dump(some, self._file(chunk), pickle.HIGHEST_PROTOCOL)
-            self.count += len(rows)
+            self.count += sum(row.event.ended is not None for row in rows)
 
     def close(self) -> None:
         """Flush and close all files."""

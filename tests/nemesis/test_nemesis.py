@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import time
+from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
 from kvstore.node.clock import SystemClock
 from tests.nemesis.altered_node import set_offset, shift_clock
-from tests.nemesis.faults import flip
+from tests.nemesis.damage import DamageReports
+from tests.nemesis.faults import Nemesis, flip
 from tests.nemesis.judge import LOOK, Span, Times, judge_chunk
 from tests.nemesis.ledger import CHUNK_EPOCHS, Files, Ledger, chunk_of, chunks_in, read_rows
+from tests.nemesis.nemesis import Outcome, stalled
 from tests.nemesis.watchers import Listener
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.checkers import Batch, Get, Incr, Put
+from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+KILL = Span("kill", "n1", 0, 1)
 
 
 def test_rows_are_in_the_files_of_their_keys(tmp_path: Path) -> None:
@@ -52,8 +59,9 @@ def history(tmp_path: Path) -> Path:
 
 
 def test_a_good_history_is_counted(history: Path) -> None:
-    verdict = judge_chunk(history, 0, [Span("kill", "n1", 0, 1)], 0.0)
+    verdict = judge_chunk(history, 0, [KILL], 0.0)
     assert verdict.violations == verdict.undecided == []
+    assert Outcome(verdict, [KILL]).is_good
     assert verdict.groups == 2
     assert (verdict.calm.answered, verdict.calm.refused, verdict.calm.unknown) == (1, 1, 1)
     assert verdict.hurt.total == 0
@@ -65,17 +73,67 @@ def test_operations_that_overlap_a_fault_count_as_during_it(history: Path) -> No
     assert (verdict.hurt.total, verdict.calm.total) == (3, 0)
 
 
-@pytest.mark.parametrize("seen", [None, ("y", None)], ids=["lost", "refused but applied"])
-def test_an_unexplained_last_read_is_a_violation(
-    history: Path, seen: tuple[str, None] | None
-) -> None:
+@pytest.mark.parametrize(
+    ("key", "seen"),
+    [("a@0", None), ("a@0", ("y", None)), ("n:a@0", (2, None))],
+    ids=["lost", "refused but applied", "doubled"],
+)
+def test_an_unexplained_last_read_is_a_violation(history, key, seen):
     ledger, files = Ledger(), Files(history, "again")
-    ledger.end(ledger.begin(LOOK, "a@0", Get()), seen)
+    ledger.end(ledger.begin(LOOK, key, Get()), seen)
     files.write(ledger.take())
     files.close()
-    verdict = judge_chunk(history, 0, [], 0.0)
-    assert len(verdict.violations) == 1
-    assert "a@0" in verdict.violations[0]
+    (failure,) = Outcome(judge_chunk(history, 0, [], 0.0), [KILL]).failures
+    assert key in failure
+
+
+def test_an_undecided_history_fails_the_run(history, monkeypatch):
+    monkeypatch.setattr("tests.simulation.checkers.STEPS_MAX", 0)
+    assert "gave up" in Outcome(judge_chunk(history, 0, [], 0.0), [KILL]).failures[0]
+
+
+def test_a_run_without_faults_or_writes_fails():
+    assert Outcome().failures == ["no fault was injected", "no write was acknowledged"]
+
+
+def test_an_injection_that_crashes_ends_the_run_and_counts_as_no_fault(monkeypatch):
+    class Node:
+        name, process = "n1", None
+
+    monkeypatch.setattr("tests.nemesis.faults.CALM_S", (0.0, 0.0))
+    arena = SimpleNamespace(nodes=[Node(), Node()], links=None, has_small_disk=False)
+    nemesis = Nemesis(arena, Random(1), ["kill"], print)
+    nemesis.start()
+    try:
+        wait_for(lambda: nemesis.is_over or nemesis.spans, "the first fault")
+    finally:
+        nemesis.stop()
+    assert nemesis.spans == []
+    assert "AttributeError" in nemesis.troubles[0]
+
+
+def test_a_workload_whose_operations_are_all_refused_has_stalled(tmp_path):
+    ledger, files = Ledger(), Files(tmp_path, "sync")
+    totals = {"served": SimpleNamespace(value=0), "refused": SimpleNamespace(value=0)}
+
+    def run_twice():
+        totals["served"].value += 1
+        ledger.begin("c", "a@0", Put("y")).refused = True
+        files.write(ledger.take())
+        totals["refused"].value = files.count
+        return totals["served"].value < 2
+
+    assert stalled(totals, run_twice) == ["the workload 'refused' makes no progress"]
+    files.close()
+
+
+def test_a_repaired_copy_is_a_violation_unless_a_disk_was_corrupted(tmp_path):
+    reports = DamageReports(tmp_path)
+    for slot, is_corrupted in enumerate((False, True, False)):
+        reports.expect(is_corrupted)
+        with (tmp_path / "n1.log").open("a") as log:
+            log.write(f"[error] damaged copy found='the copy on n2 is damaged' slot={slot}\n")
+    assert [line.split()[-1] for line in reports.unexplained()] == ["slot=0", "slot=2"]
 
 
 def test_overlapping_faults_are_one_interval() -> None:

@@ -8,6 +8,7 @@ watch is printed when it happens, between the lines of the faults.
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
 import time
 from contextlib import AsyncExitStack
@@ -33,7 +34,10 @@ QUIET_S: Final = 1.0
 """Compare after this time without events. With a million operations a comparison takes seconds, and
 no observer receives events meanwhile."""
 
-HEAR_S: Final = 60.0
+TIMEOUT_S: Final = 30.0
+"""A watch that resumes far behind needs longer than the default timeout on a busy machine."""
+
+HEAR_S: Final = 180.0
 """The time after the end of the run in which all events must arrive."""
 
 STOP_CHANCE: Final = 0.0001
@@ -113,6 +117,7 @@ class CallerStandIn:
 
 def run_watchers(watching: Watching, judge: Flag, results: Any) -> None:
     """Watch until `judge` is set, then queue the missed events and the number of resets."""
+    os.setsid()  # Linux shares the CPUs among sessions, so sixty clients cannot starve the watches
     results.put(asyncio.run(_watch(watching, judge)))
 
 
@@ -121,7 +126,8 @@ async def _watch(watching: Watching, judge: Flag) -> tuple[list[str], int]:
     observers: list[Listener] = []
     async with AsyncExitStack() as stack:
         for number in range(watching.observers):
-            client = await stack.enter_async_context(kvstore.connect_async(watching.url))
+            connecting = kvstore.connect_async(watching.url, timeout=TIMEOUT_S)
+            client = await stack.enter_async_context(connecting)
             caller = CallerStandIn(client, Random(f"{watching.seed} observer {number}"), process)
             listener = Listener(cast("Caller", caller), watching.slot_count, STOP_CHANCE)
             observers.append(listener.note(watching.directory, number))
@@ -133,7 +139,7 @@ async def _watch(watching: Watching, judge: Flag) -> tuple[list[str], int]:
         deadline = time.monotonic() + HEAR_S
         events = [row.event for row in read_rows(watching.directory)]
         await _quiet(observers, deadline)
-        while any(o.missed(events) or o.differences(state) for o in observers):
+        while any(o.differences(state) or o.missed(events) for o in observers):
             if time.monotonic() > deadline:
                 break
             await _quiet(observers, deadline)

@@ -17,6 +17,7 @@ from kvstore.node.views.status_records import SPENT
 from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes
+from tests.nemesis.damage import DamageReports
 from tests.support.cluster_processes import SMALL, can_stop, command_here, kill, running_cluster
 from tests.support.disks import corrupt_a_record, flip_in_tables, small_disk
 from tests.support.waiting import WAIT_S, wait_for
@@ -89,6 +90,7 @@ def test_a_corrupted_record_is_repaired(filled: LocalCluster) -> None:
     wait_for(lambda: figures(bad).get("repaired_total", 0) == 1, "the copy is replaced")
     found = sum(figures(node).get("damage_found_total", 0) for node in filled.nodes)
     assert found >= 1
+    assert any("the copy on n3" in line for line in DamageReports(filled.directory).unexplained())
     with kvstore.connect(filled.url, timeout=WAIT_S) as db:
         assert db.get_many(list(KEYS)) == KEYS
 
