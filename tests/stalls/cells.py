@@ -24,7 +24,7 @@ from scripts.common.cluster import free_ports
 from tests.stalls.network import Machine
 from tests.stalls.processes import start_command, start_service
 from tests.stalls.site import PLAIN, Cluster
-from tests.stalls.verdicts import Event, Kind
+from tests.stalls.verdicts import INJECTED, Event, Kind
 
 IDLE_S = 8.0
 """An idle cell gets its next work this long after the fault."""
@@ -40,11 +40,14 @@ MEASURE_INTERVAL_S = 3.0
 
 TEMPORARY_ERRORS = (kvstore.KVError, redis.RedisError, OSError)
 
-REPORT = re.compile(r"\[(progress|message|done|failed)\] (.*)")
+REPORT = re.compile(r"\[(progress|message|done|failed|crashed)\] (.*)")
 """A line of `Cell.report`."""
 
 STATES_A_CAUSE = re.compile(r"warning|error|retrying|try again|waiting|wait for", re.IGNORECASE)
 """Tells warnings and errors from other output, such as a command's summary."""
+
+SHOWS_A_CRASH = re.compile(r"^Usage: |Traceback \(most recent call last\)", re.MULTILINE)
+"""Output of a command that has refused its arguments, or has met an unexpected exception."""
 
 SHOWS_PROGRESS = re.compile(r"\d+ of \d+ steps done|: freed ")
 
@@ -67,6 +70,25 @@ class Row(NamedTuple):
     """Whether the row may wait or fail under any fault, if it says why."""
     also_hides: tuple[str, ...] = ()
     """Faults under which this row must go on, although other rows may wait."""
+
+
+class CommandCrashed(Exception):
+    """A command has ended by a signal, with a traceback, or because of its arguments."""
+
+
+def is_expected(error):
+    """Whether a fault may end a row with this error."""
+    if isinstance(error, ExceptionGroup):
+        return all(map(is_expected, error.exceptions))
+    return isinstance(error, TEMPORARY_ERRORS) or INJECTED in str(error)
+
+
+def error_of_command(status, output):
+    """Return the exception for a command that has failed."""
+    has_crashed = status < 0 or (SHOWS_A_CRASH.search(output) and INJECTED not in output)
+    said = [line for line in output.splitlines() if not REPORT.match(line)]
+    kind = CommandCrashed if has_crashed else ChildProcessError
+    return kind(f"exit status {status}: {''.join(said[-1:])}")
 
 
 def seconds_since_fault():
@@ -111,7 +133,7 @@ class Cell:
         try:
             self.row.work(self)
         except Exception as error:
-            self.report(Kind.FAILED, repr(error))
+            self.report(Kind.FAILED if is_expected(error) else Kind.CRASHED, repr(error))
         else:
             self.report(Kind.DONE)
 
@@ -187,8 +209,7 @@ class Cell:
                 self.progress()
             process.join(MEASURE_INTERVAL_S)
         if process.exitcode:
-            said = [line for line in self.log.read_text().splitlines() if not REPORT.match(line)]
-            raise ChildProcessError(f"exit status {process.exitcode}: {''.join(said[-1:])}")
+            raise error_of_command(process.exitcode, self.log.read_text())
         self.progress()
 
 

@@ -115,6 +115,7 @@ def run_cells(site, fault, rows):
     observe(observers, lambda *_: seconds_since_fault() >= FAULT_S_MIN)
     observe(observers, partial(is_decided, fault))
     repaired_at = time.monotonic()
+    assert fault.had_effect(site), "the fault had no effect"
     faults.repair(site)
     observe(observers, lambda _, events: has_gone_on(events, repaired_at), RECOVERY_S_MAX)
     write_timeline(site.logs / "timeline.txt", observers, repaired_at)

@@ -18,6 +18,8 @@ POLL_S = 0.05
 sync_s = multiprocessing.RawValue("d", 0.0)
 """The delay, shared by all processes. A change also applies to the fsyncs that are waiting."""
 
+has_delayed = multiprocessing.RawValue("b", False)
+
 
 def install(patch):
     patch.setattr(os, "fsync", _delayed(os.fsync))
@@ -28,6 +30,7 @@ def _delayed(sync):
     def delayed_sync(*arguments):
         begun = time.monotonic()
         while os.getgid() == Machine.N3.group and time.monotonic() - begun < sync_s.value:
+            has_delayed.value = True
             time.sleep(POLL_S)
         sync(*arguments)
 

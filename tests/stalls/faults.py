@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from tests.stalls import disk
+from tests.stalls import disk, processes
 from tests.stalls.network import Machine, Mark
 from tests.stalls.processes import BREAK_TASKS, send_signal, start
 from tests.stalls.site import BULK, SAMPLE, Site
@@ -22,6 +22,8 @@ class Fault(NamedTuple):
     cause: Callable[[Site], None]
     must_be_hidden: bool
     """Whether work must go on. Otherwise it may also wait or fail, if it says why."""
+    had_effect: Callable[[Site], bool] = lambda site: site.network.has_hit_packets()
+    """Called before the repair. A column fails if its fault has hit nothing."""
     transfer_pause_s_max: float = PAUSE_S_MAX
     durability: str = "os"
     """That of the clusters. Without fsyncs, the rows do not wait for each other's writes."""
@@ -48,6 +50,13 @@ def hand_over(site):
         site.exits.callback(site.wait_for_success, process)
 
 
+def has_handed_over(site):
+    return any(
+        cluster.addresses[-1] not in site.routing_table(cluster).primaries
+        for cluster in site.clusters
+    )
+
+
 def slow_node(site):
     site.network.slow_down(Mark.OF_N3, queues=1)
 
@@ -57,13 +66,20 @@ def slow_user(site):
     site.network.slow_down(Mark.OF_USER | Mark.TO_BUCKET, queues=1_000)
 
 
+def break_user_connections(site):
+    site.network.break_often(Mark.OF_USER)
+    site.network.break_by_age(Mark.OF_USER)  # small calls never reach the limit in bytes
+
+
 def disk_fault(sync_s):
     """Return the fault in which each fsync on n3's machine takes this long."""
 
     def cause(_):
         disk.sync_s.value = sync_s
 
-    return Fault(cause, must_be_hidden=True, durability="disk")
+    return Fault(
+        cause, must_be_hidden=True, had_effect=lambda _: disk.has_delayed.value, durability="disk"
+    )
 
 
 def break_tasks(_):
@@ -79,12 +95,12 @@ def repair(site):
 
 FAULTS = {
     "lost": Fault(lambda site: site.network.drop(Mark.OF_N3), must_be_hidden=True),
-    "frozen": Fault(freeze, must_be_hidden=True),
+    "frozen": Fault(freeze, must_be_hidden=True, had_effect=lambda _: processes.is_any_stopped()),
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
     "NAT forgets": Fault(
         lambda site: site.network.forget_connections(), must_be_hidden=True, runs_in_halves=True
     ),
-    "handover": Fault(hand_over, must_be_hidden=True),
+    "handover": Fault(hand_over, must_be_hidden=True, had_effect=has_handed_over),
     "slow disk": disk_fault(0.6),
     "hung disk": disk_fault(inf),
     "slow node": Fault(
@@ -92,6 +108,8 @@ FAULTS = {
     ),
     "slow user": Fault(slow_user, must_be_hidden=False),
     "node breaks": Fault(lambda site: site.network.break_often(Mark.OF_N3), must_be_hidden=False),
-    "user breaks": Fault(lambda site: site.network.break_often(Mark.OF_USER), must_be_hidden=False),
-    "task dies": Fault(break_tasks, must_be_hidden=False),
+    "user breaks": Fault(break_user_connections, must_be_hidden=False),
+    "task dies": Fault(
+        break_tasks, must_be_hidden=False, had_effect=lambda _: processes.has_broken_a_task.value
+    ),
 }

@@ -9,6 +9,7 @@ All this happens in a network namespace of its own, so the host's network never 
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ from scripts.common import network_namespaces
 
 SLOW_BYTES_PER_S = 200_000
 BREAKS_AFTER_BYTES = 300_000
+BREAKS_AFTER_S = 10
 
 PORT_MAPPING = "127.0.0.100"
 """The only address that `Machine.OUTSIDE` reaches. It leads to `Machine.N1`."""
@@ -87,6 +89,7 @@ class Network:
             "nft -f -",
             f"""
             table ip machines {{
+                set young {{ typeof ct id; timeout {BREAKS_AFTER_S}s; flags dynamic; }}
                 chain firewall_of_outside {{
                     type filter hook output priority -150
                     meta skgid {outside.group} ct state new ip daddr {_hosts_except(outside)} reject
@@ -117,17 +120,22 @@ class Network:
 
     def drop(self, marks):
         """Lose all packets of the connections that have one of these marks."""
-        self._add_rule("arriving", f"{_has(marks)} drop")
+        self._add_rule("arriving", f"{_has(marks)} counter drop")
 
     def forget_connections(self):
         """Lose the packets of all open connections, and allow new ones, as a restarted NAT does."""
         self._add_rule("leaving", f"ct state new {_add(Mark.IS_NEW)}")
         is_old = f"ct mark & {Mark.IS_NEW:d} == 0"
-        self._add_rule("arriving", f"{_has(Mark.BETWEEN_MACHINES)} {is_old} drop")
+        self._add_rule("arriving", f"{_has(Mark.BETWEEN_MACHINES)} {is_old} counter drop")
 
     def break_often(self, marks):
         """Lose all packets of each connection once it has carried `BREAKS_AFTER_BYTES`."""
-        self._add_rule("arriving", f"{_has(marks)} ct bytes > {BREAKS_AFTER_BYTES} drop")
+        self._add_rule("arriving", f"{_has(marks)} ct bytes > {BREAKS_AFTER_BYTES} counter drop")
+
+    def break_by_age(self, marks):
+        """Lose all packets of the open connections, and of each new one after `BREAKS_AFTER_S`."""
+        self._add_rule("leaving", f"{_has(marks)} ct state new add @young {{ ct id }}")
+        self._add_rule("arriving", f"{_has(marks)} ct id != @young counter drop")
 
     def slow_down(self, marks, *, queues):
         """Spread connections over this many queues, each with a rate of `SLOW_BYTES_PER_S`."""
@@ -141,7 +149,12 @@ class Network:
         self._run("tc -batch -", "\n".join(lines))
         class_of = _set_of(f"{number} : {name}" for number, name in enumerate(classes))
         choice = f"meta priority set symhash mod {queues} map {class_of}"
-        self._add_rule("leaving", f"{_has(marks)} {choice}")
+        self._add_rule("leaving", f"{_has(marks)} counter {choice}")
+
+    def has_hit_packets(self):
+        """Whether the current fault has dropped or delayed a packet."""
+        rules = self._run("nft -f -", "list table ip machines")
+        return re.search(r"counter packets [1-9]", rules) is not None
 
     def repair(self):
         self._run("nft -f -", "flush chain ip machines leaving; flush chain ip machines arriving")
@@ -154,6 +167,7 @@ class Network:
         words = [*self._namespaces.prefix(None), *command.split()]
         done = subprocess.run(words, input=f"{script}\n", capture_output=True, text=True)
         assert done.returncode == 0, f"`{command}` failed: {done.stderr}"
+        return done.stdout
 
 
 def _set_of(items):

@@ -17,12 +17,16 @@ from contextlib import suppress
 import psutil
 
 from kvstore.cli.main import main
+from tests.stalls.verdicts import INJECTED
 from tests.support.paths import ROOT
 
 RESTART_DELAY_S = 1.0
 
 BREAK_TASKS = signal.SIGURG
 """Makes the background tasks of a process fail. Other programs ignore this signal."""
+
+has_broken_a_task = multiprocessing.RawValue("b", False)
+"""Shared by all processes."""
 
 
 def start(machine, log, function, *arguments):
@@ -69,6 +73,15 @@ def send_signal(machine, number):
                 process.send_signal(number)
 
 
+def is_any_stopped():
+    """Whether a descendant of this process is stopped by a signal."""
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            if process.status() == psutil.STATUS_STOPPED:
+                return True
+    return False
+
+
 def _run_command(words):
     sys.argv = ["kvstore", *words.split()]
     main()
@@ -87,4 +100,5 @@ def _break_tasks():
         is_main = task.get_name() == "Task-1"
         awaited = task._fut_waiter
         if is_of_product and not is_main and type(awaited) is asyncio.Future and not awaited.done():
-            awaited.set_exception(RuntimeError(f"injected into {code.co_qualname}"))
+            awaited.set_exception(RuntimeError(f"{INJECTED} {code.co_qualname}"))
+            has_broken_a_task.value = True

@@ -92,8 +92,7 @@ def check_plants():
         click.echo(f"with the bug {name}:")
         verdicts, failed = check_column(plant.fault, f"^{re.escape(plant.row)}$", name)
         verdict = worst(verdicts[plant.row])
-        is_outdated = verdict.detail.startswith(("TypeError", "AttributeError"))
-        if not failed or is_outdated or verdict.outcome is Outcome.NOT_STARTED:
+        if not failed or verdict.outcome in (Outcome.CRASHED, Outcome.NOT_STARTED):
             missed.append(f"{name} was not found")
     return missed
 

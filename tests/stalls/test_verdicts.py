@@ -1,7 +1,10 @@
 """The rules by which `make stalls` judges a cell. The fault lasts from second 0 to second 60."""
 
+from types import SimpleNamespace
+
 import pytest
 
+import kvstore
 from tests.stalls.verdicts import Event, Kind, Outcome, Verdict, judge, worst
 
 
@@ -50,3 +53,69 @@ def test_a_cell_that_did_not_work_before_the_fault_fails():
 def test_the_table_shows_the_worse_of_busy_and_idle():
     assert str(worst([Verdict(Outcome.WENT_ON, 2), Verdict(Outcome.WENT_ON, 9)])) == "9"
     assert str(worst([Verdict(Outcome.WENT_ON, 19), Verdict(Outcome.SAID_WHY, 4)])) == "says"
+
+
+def test_an_end_with_an_error_before_the_fault_fails():
+    assert verdict_on([-2], Event(-1, Kind.FAILED, "why")).outcome is Outcome.NOT_STARTED
+
+
+@pytest.mark.parametrize(
+    ("line", "outcome"),
+    [
+        ("KeyError: 'n3'", Outcome.CRASHED),
+        ("AssertionError", Outcome.CRASHED),
+        ("WARNING: retrying after ZeroDivisionError('division by zero')", Outcome.CRASHED),
+        ("ConnectionResetError: by peer", Outcome.WENT_ON),
+        ("RuntimeError: injected into Relay.run", Outcome.WENT_ON),
+    ],
+)
+def test_a_logged_programming_error_fails_a_cell_that_goes_on(line, outcome):
+    assert verdict_on(range(-1, 70), Event(4, Kind.MESSAGE, line)).outcome is outcome
+
+
+@pytest.fixture
+def cells():
+    from tests.stalls import cells
+
+    return cells
+
+
+def outcome_of_row_that_raises(error, cells, folder):
+    def work(_):
+        raise error
+
+    site = SimpleNamespace(url=str, logs=folder, folder=folder)
+    cell = cells.Cell(cells.Row("row", work), site, is_idle=False)
+    cell.run()
+    observer = cells.Observer([cell.log])
+    observer.read()
+    return verdict_on([-1], *(event._replace(at=4) for event in observer.events)).outcome
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (kvstore.Unavailable("n3 is dead"), Outcome.SAID_WHY),
+        (ExceptionGroup("tasks", [kvstore.Unavailable("n3 is dead")]), Outcome.SAID_WHY),
+        (KeyError("n3"), Outcome.CRASHED),
+        (ExceptionGroup("tasks", [StopIteration()]), Outcome.CRASHED),
+    ],
+)
+def test_only_a_documented_error_explains_the_end_of_a_row(error, outcome, cells, tmp_path):
+    assert outcome_of_row_that_raises(error, cells, tmp_path) is outcome
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("status", "output", "outcome"),
+    [
+        (3, "kvstore: n3 does not respond", Outcome.SAID_WHY),
+        (4, "Traceback (most recent call last):\nmsgspec.DecodeError: truncated", Outcome.CRASHED),
+        (2, "Usage: kvstore dump [OPTIONS]\nError: No such option: --prefix", Outcome.CRASHED),
+        (-11, "", Outcome.CRASHED),
+    ],
+)
+def test_a_command_that_crashes_explains_nothing(status, output, outcome, cells, tmp_path):
+    error = cells.error_of_command(status, output)
+    assert outcome_of_row_that_raises(error, cells, tmp_path) is outcome
