@@ -101,6 +101,15 @@ def measures_of(
         put(payer, VALUE | {"n": balances[0] - 1})
         put(payee, VALUE | {"n": balances[1] + 1})
 
+    def measure_transfers() -> float:
+        def total() -> int:
+            return sum(synced.get(key)["n"] for key in KEYS)
+
+        before = total()
+        cpu_s = timed(lambda: synced.transact(transfer))()
+        assert total() == before, f"the transfers of {name} changed the total"
+        return cpu_s
+
     def read_page() -> None:
         assert synced.sorted_page is not None
         assert len(synced.sorted_page(min(next(keys), last_start), PAGE_KEYS)) == PAGE_KEYS
@@ -119,7 +128,7 @@ def measures_of(
         "100 puts in a call": timed(
             lambda: synced.put_many(dict.fromkeys(islice(keys, 100), VALUE))
         ),
-        "a transaction on two keys": timed(lambda: synced.transact(transfer)),
+        "a transaction on two keys": measure_transfers,
         f"a sorted page of {PAGE_KEYS} keys": timed(read_page) if synced.sorted_page else None,
         "a script that opens, puts and closes": lambda: script_cpu_seconds(name, folder),
     }

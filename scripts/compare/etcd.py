@@ -33,7 +33,7 @@ from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
 from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, any_page
 from scripts.compare.processes import Processes
 from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
-from scripts.compare.transfers import AMOUNT, BALANCE, TRANSFER_TASKS, any_two
+from scripts.compare.transfers import ACCOUNT_PREFIX, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 
 try:
     grpc: Any = import_module("grpc")
@@ -215,8 +215,13 @@ class Etcd:
                     "http-get": self._wrk_get,
                     **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
+                balances=self._balances,
             )
         ]
+
+    def _balances(self) -> list[int]:
+        scan = get_request(ACCOUNT_PREFIX, range_end=above_prefix(ACCOUNT_PREFIX.encode()))
+        return [int(account.value) for account in self._kv.Range(scan, timeout=TIMEOUT_S).kvs]
 
     def _ycsb_calls(self) -> ycsb.Calls:
         return ycsb_calls(self._kv, lambda request: pairs_of(self._kv.Range(request)))

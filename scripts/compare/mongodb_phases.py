@@ -35,7 +35,7 @@ from scripts.compare.cases import (
 )
 from scripts.compare.store import Entrant
 from scripts.compare.tasks import blocking_phase, concurrent_phases, tasks_phase
-from scripts.compare.transfers import AMOUNT, BALANCE, TRANSFER_TASKS, any_two
+from scripts.compare.transfers import ACCOUNT_PREFIX, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 from scripts.speed.phases import COUNTER
 
 try:
@@ -110,6 +110,7 @@ class Clients:
                 client="pymongo, blocking and asyncio; without retryable writes, which is faster",
                 promise="write: fsynced on 2 of 3; read of one key: linearizable",
                 phases={**self._read_phases(LINEARIZABLE), **self._write_phases()},
+                balances=self._balances,
                 only_cases=CHOSEN_CASES,
             ),
             Entrant(
@@ -120,6 +121,10 @@ class Clients:
                 only_cases=CHOSEN_CASES,
             ),
         ]
+
+    def _balances(self) -> list[int]:
+        accounts = _scan(self._blocking[MAJORITY], ACCOUNT_PREFIX, ACCOUNT_PREFIX)
+        return [account["v"] for account in accounts]
 
     def _read_phases(self, concern: str) -> dict[str, Phase]:
         def get_many(load: Load) -> None:

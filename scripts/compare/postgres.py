@@ -169,5 +169,6 @@ class Postgres:
                 client="asyncpg with prepared statements, a connection for each task",
                 promise="write: fsynced on 2 of 3; read: not confirmed by a quorum; no failover",
                 phases=self._tables.phases(),
+                balances=lambda: run_async(self._tables.balances()),
             )
         ]

@@ -19,7 +19,7 @@ from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
 from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, any_page
 from scripts.compare.tasks import concurrent_phases, tasks_phase
-from scripts.compare.transfers import AMOUNT, BALANCE, TRANSFER_TASKS, any_two
+from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 from scripts.speed.phases import COUNTER
 
 try:
@@ -46,6 +46,7 @@ PUT_MANY: Final = f"insert into kv select * from unnest($1::text[], $2::bytea[])
 SCAN: Final = "select k, v from kv where k >= $1 and k < $2 order by k limit $3"
 FILL_NUMBERS: Final = "insert into numbers select unnest($1::text[]), $2 on conflict do nothing"
 INCR: Final = "update numbers set v = v + 1 where k = $1 returning v"
+GET_BALANCES: Final = "select v from numbers where k = any($1::text[])"
 GET_BALANCE: Final = "select v from numbers where k = $1"
 SET_BALANCES: Final = (
     "update numbers set v = case k when $1 then $3::bigint else $4::bigint end where k in ($1, $2)"
@@ -94,6 +95,10 @@ class Tables:
         await self.fetch(FILL_NUMBERS, [*load.numbers, COUNTER], BALANCE)
         await self.fetch(PUT_MANY, load.stored, [load.value] * len(load.stored))
         await self.fetch("vacuum analyze kv, numbers")
+
+    async def balances(self) -> list[int]:
+        """Read the balances of all accounts."""
+        return [row["v"] for row in await self.fetch(GET_BALANCES, ACCOUNTS)]
 
     def phases(self) -> dict[str, Phase]:
         """Return the phases by the names of their operations."""

@@ -124,8 +124,13 @@ class RingKV:
                     **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
                 only_cases=ONE_SLOT_CASES if self._has_one_slot else None,
+                balances=self._balances,
             )
         ]
+
+    def _balances(self) -> list[int]:
+        assert self._client is not None
+        return [balance for _, balance in self._client.scan(transfers.ACCOUNT_PREFIX)]
 
     def _sorted_pages(self, load: Load, seconds: float) -> Timing:
         client = self.target(load).client

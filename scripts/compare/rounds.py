@@ -21,6 +21,7 @@ from scripts.common.cluster import stop
 from scripts.common.figures import Meter
 from scripts.compare.background import cause_compaction, servers_cpu_s, wait_until_idle
 from scripts.compare.cases import CASES, SEED, loads_of_round, loads_to_fill, make_load
+from scripts.compare.transfers import check_balances
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -146,6 +147,10 @@ class Rounds:
         meter = Meter(store.pids)
         row = meter.row(case.name, phase(load, self._seconds))
         others_s = max(0.0, servers_cpu_s(others) - others_before_s)  # a server may have died
+        others_cpus = others_s / (time.monotonic() - begun)
+        if case.operation.startswith("transfer"):
+            assert entrant.balances is not None
+            check_balances(entrant.balances())
         return Sample(
             case=case.name,
             entrant=entrant.name,
@@ -155,5 +160,5 @@ class Rounds:
             p99_ms=row.p99_ms,
             servers_cpu_us=sum(row.nodes_cpu_us),
             client_cpu_us=row.client_cpu_us,
-            others_cpus=others_s / (time.monotonic() - begun),
+            others_cpus=others_cpus,
         )

@@ -66,6 +66,8 @@ class Entrant:
     """The phases by the names of their operations."""
     only_cases: Collection[str] | None = None
     """The names of the cases to run; None for all whose operation has a phase."""
+    balances: Callable[[], Iterable[int]] | None = None
+    """Reads the balances of all accounts. An entrant with transfers must have it."""
 
     def runs(self, case: Case) -> bool:
         """Return whether this entrant takes part in a case."""

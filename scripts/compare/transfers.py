@@ -10,11 +10,11 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from scripts.common.loops import in_tasks, repeat
+from scripts.common.loops import PhaseFailed, in_tasks, repeat
 from scripts.speed.phases import calling
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from kvstore import AsyncClient, AsyncTransaction, Transaction
     from scripts.common.figures import Timing
@@ -22,9 +22,26 @@ if TYPE_CHECKING:
 
 TRANSFER_TASKS: Final = 32
 CUSTOMERS: Final = 5_000
-ACCOUNTS: Final = [f"account:{{{number // 2}}}:{number % 2}" for number in range(2 * CUSTOMERS)]
+ACCOUNT_PREFIX: Final = "account:"
+ACCOUNTS: Final = [
+    f"{ACCOUNT_PREFIX}{{{number // 2}}}:{number % 2}" for number in range(2 * CUSTOMERS)
+]
 BALANCE: Final = 1_000
 AMOUNT: Final = 10
+
+
+def check_balances(balances: Iterable[int]) -> None:
+    """Check the balances of all accounts after some transfers.
+
+    Raises:
+        PhaseFailed: Their total has changed, or no balance has.
+    """
+    found = list(balances)
+    total = BALANCE * len(ACCOUNTS)
+    if sum(found) != total:
+        raise PhaseFailed(f"the transfers changed the total from {total:,} to {sum(found):,}")
+    if set(found) == {BALANCE}:
+        raise PhaseFailed("the transfers changed no balance")
 
 
 def any_two() -> list[str]:

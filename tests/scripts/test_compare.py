@@ -33,6 +33,7 @@ from scripts.compare.results import Comparison
 from scripts.compare.rounds import Rounds, Sample
 from scripts.compare.store import Entrant
 from scripts.compare.summary import MARK, README_ROWS, readme_table, summary
+from scripts.compare.transfers import ACCOUNTS, BALANCE
 from tests.support.paths import ROOT
 
 RAW = Timing(operations=1, seconds=1.0, p50_ms=0.1, p99_ms=0.2)
@@ -388,6 +389,21 @@ def no_waiting(monkeypatch):
 def five_rounds(stores, errors):
     rounds = Rounds([CASES["get"], CASES["put"]], keys=1_000, rounds=5, seconds=1, errors=errors)
     return rounds.run(stores, print)
+
+
+@pytest.mark.parametrize(
+    ("changes", "error"),
+    [((-10, 10), ""), ((-10, 0), "changed the total"), ((0, 0), "changed no balance")],
+)
+def test_transfers_count_only_if_they_move_money_and_keep_the_total(no_waiting, changes, error):
+    balances = [BALANCE + change for change in changes] + [BALANCE] * (len(ACCOUNTS) - 2)
+    store, errors = Stand("a", []), []
+    phases = {"transfer": lambda *_: store.call("transfer")}
+    store.entrants = [Entrant("a", "client", "promise", phases, balances=lambda: balances)]
+    rounds = Rounds([CASES["transfer"]], keys=1_000, rounds=1, seconds=1, errors=errors)
+    samples = rounds.run([store], print)
+    assert len(samples) == (0 if error else 1)
+    assert error in "".join(errors)
 
 
 def test_the_stores_are_up_together_and_alternate_in_each_case(no_waiting) -> None:
