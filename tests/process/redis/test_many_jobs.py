@@ -2,6 +2,8 @@
 
 Two gateways have a worker each. In the middle, one after the other, the worker is stopped, its
 gateway is killed, and both start again. The new gateway knows none of the queue's pages.
+The worker stops first because these libraries may repeat or fail a job that loses its connection.
+In the end the queues must be empty, since a job that is still there would run a second time.
 """
 
 from __future__ import annotations
@@ -36,6 +38,13 @@ WORKERS = {
     "bullmq": NODE,
 }
 
+UNFINISHED = {
+    "rq": ("rq:queue:default", "rq:queue:default:intermediate", "rq:wip:default"),
+    "celery": ("celery", "unacked"),
+    "bullmq": ("bull:jobs:wait", "bull:jobs:active", "bull:jobs:delayed"),
+}
+"""The keys with waiting jobs, and then those with taken ones. An empty collection has no key."""
+
 
 def environment(port):
     return os.environ | {
@@ -63,6 +72,8 @@ def worker_with_gateway(name, url, folder):
 
 @pytest.mark.parametrize("name", WORKERS)
 def test_each_job_is_done_once(fresh, tmp_path, name):
+    from redis import Redis
+
     done = tmp_path / "done"
     done.touch()
 
@@ -70,8 +81,9 @@ def test_each_job_is_done_once(fresh, tmp_path, name):
         while (before := done.read_text().count("\n")) < count:
             wait_for(lambda: done.read_text().count("\n") > before, f"job {before + 1} is done")
 
-    with gateway(fresh.url) as port:
+    with gateway(fresh.url) as port, Redis("127.0.0.1", port) as client:
         subprocess.run([*PRODUCERS[name], str(JOBS)], env=environment(port), check=True)
+        assert client.llen(UNFINISHED[name][0]) == JOBS
     with ExitStack() as one, ExitStack() as other:
         for stack in one, other:
             stack.enter_context(worker_with_gateway(name, fresh.url, tmp_path))
@@ -80,4 +92,6 @@ def test_each_job_is_done_once(fresh, tmp_path, name):
             stack.close()
             stack.enter_context(worker_with_gateway(name, fresh.url, tmp_path))
         wait_until(JOBS)
+        with gateway(fresh.url) as port, Redis("127.0.0.1", port) as client:
+            wait_for(lambda: not client.exists(*UNFINISHED[name]), "the queues are empty")
     assert sorted(map(int, done.read_text().split())) == [*range(JOBS)]
