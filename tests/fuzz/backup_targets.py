@@ -88,8 +88,7 @@ def is_damaged(folder):
     """Check a folder as `kvstore backup --check` does."""
     try:
         if is_continuous(folder):
-            history = History(folder)
-            return bool(verify(history, lambda _: None)) or not history.restorable
+            return bool(verify(History(folder), lambda _: None))
         return bool(find_damage(folder, read_backup(folder), lambda _: None))
     except SetupError:
         return True
