@@ -207,6 +207,12 @@ def test_deeply_nested_metadata_of_a_backup() -> None:
             assert backup_targets.is_damaged(LocalFolder(path))
 
 
+def test_a_marker_by_which_all_points_have_expired() -> None:
+    path, (_, marker, *_), _ = backup_targets.unpacked("format-3")
+    with backup_targets.replaced(path / marker, b'{"first_point": 9}'):
+        assert backup_targets.is_damaged(LocalFolder(path))
+
+
 def test_a_timestamp_in_place_of_a_row_of_a_backup(tmp_path: Path) -> None:
     (tmp_path / "slot").write_bytes(gzip.compress(msgspec.msgpack.encode([datetime.now(UTC)])))
     with pytest.raises(CorruptValue, match="cannot be read"):
