@@ -213,6 +213,7 @@ class Plan:
     speeds: Speeds | None = None
     read_seconds: float = 0.0
     """Time for which each read of a record blocks a node."""
+    snapshot_reads: bool = False
 
     def __str__(self) -> str:
         parts = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "faults"]
@@ -349,11 +350,14 @@ def with_speeds(seed: int, plan: Plan) -> Plan:
 
 
 def with_read_waits(seed: int, plan: Plan) -> Plan:
-    """In some seeds, let reads wait for the disk, so that a slice ends after nine, two or one."""
+    """In some seeds, let reads wait for the disk, so that a slice ends after nine, two or one.
+
+    These seeds also have snapshot reads, which such slices must not tear.
+    """
     rng = rng_of(seed, "read waits")
     if rng.random() >= READ_WAITS_SHARE:
         return plan
-    return replace(plan, read_seconds=rng.choice((0.0005, 0.0025, 0.005)))
+    return replace(plan, read_seconds=rng.choice((0.0005, 0.0025, 0.005)), snapshot_reads=True)
 
 
 def _draw_liveness(rng: Random) -> LivenessPlan:

@@ -53,6 +53,7 @@ class Shrinker:
         self._try(lambda plan: replace(plan, liveness=None))
         self._try(lambda plan: replace(plan, speeds=None))
         self._try(lambda plan: replace(plan, read_seconds=0.0))
+        self._try(lambda plan: replace(plan, snapshot_reads=False))
         self._try(lambda plan: replace(plan, observers=0))
         self._try(lambda plan: replace(plan, transactions=None))
         self._try(_with_reliable_steps)

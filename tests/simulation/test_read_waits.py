@@ -1,12 +1,13 @@
 """Reads of a simulated disk block their node, which then serves large requests in slices."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
+from kvstore.node.routing import router
 from tests.simulation.calm_cluster import CalmCluster
-from tests.simulation.plan import draw_plan
+from tests.simulation.plan import draw_plan, with_read_waits
+from tests.simulation.process_loop import Violation
 from tests.simulation.simulate import plan_of, quiet
 from tests.simulation.world import World
 
@@ -38,13 +39,35 @@ def test_writes_run_between_the_slices_of_a_cold_read(read_seconds, values):
     assert set(cluster.call(write_during_read()).values()) == values
 
 
-def test_some_seeds_draw_read_waits():
-    assert 10 < sum(plan_of(seed).read_seconds > 0 for seed in range(100)) < 50
+def worlds_with_read_waits(seeds):
+    quiet()
+    plans = {seed: with_read_waits(seed, draw_plan(seed)) for seed in range(seeds)}
+    return (World(seed, plan) for seed, plan in plans.items() if plan.read_seconds)
+
+
+def test_some_seeds_draw_read_waits_and_snapshot_reads():
+    plans = map(plan_of, range(100))
+    assert 10 < sum(plan.read_seconds > 0 and plan.snapshot_reads for plan in plans) < 50
 
 
 @pytest.mark.long
 def test_the_nodes_of_a_seed_wait_for_their_reads():
-    quiet()
-    world = World(0, replace(draw_plan(0), read_seconds=0.005))
+    world = next(worlds_with_read_waits(10))
     world.run()
     assert all(node.store.waited_us() > 0 for _, node in world.nodes())
+
+
+@pytest.mark.long
+def test_seeds_find_a_snapshot_that_is_read_in_slices(monkeypatch):
+    def only_claim_snapshots(self, requests):
+        for pending in requests:
+            if pending.request.snapshot:
+                pending.snapshot_count = len(pending.request.ops)
+        begin(self, requests)
+
+    begin = router.Router._begin
+    monkeypatch.setattr(router.Router, "_begin", only_claim_snapshots)
+    monkeypatch.setattr(router, "snapshot_read_of", lambda *_: None)
+    with pytest.raises(Violation, match=r"(?s)not linearizable.*\{s@"):  # noqa: PT012
+        for world in worlds_with_read_waits(50):
+            world.run()

@@ -37,6 +37,7 @@ from tests.simulation.plan import draw_plan, rng_of
 from tests.simulation.points import PlanWithPoints, Points
 from tests.simulation.process_loop import Universe, Violation
 from tests.simulation.slowness import Slowness
+from tests.simulation.snapshot_customer import SNAPSHOT_KINDS, SnapshotCustomer
 from tests.simulation.steps import Steps
 from tests.simulation.workload import ODD_JOBS, TTL_S, Customer, History
 
@@ -204,6 +205,9 @@ class World:
         ]
         if rng_of(self.seed, "odd jobs").random() < ODD_JOBS_SHARE:
             tasks.append(self._start_customer(self.callers[0], plan.customers, ODD_JOBS))
+        if plan.snapshot_reads:
+            caller, number = self.callers[-1], plan.customers + 1
+            tasks.append(self._start_customer(caller, number, SNAPSHOT_KINDS, SnapshotCustomer))
         for number in range(plan.transactions.customers if plan.transactions else 0):
             caller = self.callers[number % len(self.callers)]
             rng = rng_of(self.seed, "transacting customer", number)
@@ -215,10 +219,10 @@ class World:
         return tasks
 
     def _start_customer(
-        self, caller: Caller, number: int, kinds: tuple[str, ...]
+        self, caller: Caller, number: int, kinds: tuple[str, ...], make: type[Customer] = Customer
     ) -> asyncio.Task[None]:
         plan = self.plan
-        customer = Customer(
+        customer = make(
             caller,
             self.history,
             number,
