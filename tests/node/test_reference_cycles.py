@@ -41,7 +41,8 @@ def rings() -> Iterator[Counter[str]]:
     """Yield a counter that in the end has the types of our objects that only the collector
     found."""
     found: Counter[str] = Counter()
-    gc.collect()
+    while gc.collect():  # the garbage of an earlier simulation takes several passes
+        pass
     gc.disable()
     try:
         yield found
