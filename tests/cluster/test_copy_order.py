@@ -118,6 +118,12 @@ def test_r11_an_emptied_member_drops_the_paused_copies_whose_space_it_needs():
     assert [first for first, second in rounds if first.is_emptied and second.copy is None]
 
 
+def test_r11_a_copy_that_fits_in_place_of_a_younger_one_does_not_start_again(monkeypatch):
+    monkeypatch.setattr("kvstore.cluster.replication.copying.may_empty", lambda *_: False)
+    rounds = replace_two_large_slots(room_slots=1.05, disk_shrinks=False)
+    assert len({first.copy.begun_ms for first, _ in rounds if first.copy}) == 1
+
+
 def test_r11_all_copies_run_at_once_on_a_large_disk():
     assert catch_up(room_slots=200) < 20
 

@@ -155,6 +155,7 @@ def test_r11_only_content_below_a_quorum_of_the_others_may_be_deleted():
     assert allows(sequence + 1)
     assert not allows(sequence)
     assert not allows(-1, ballot._replace(round=9))
+    assert allows(0, ballot._replace(round=9))
     set_spare(c, 100, full=True)
     assert not allows(sequence + 1)
 

@@ -59,6 +59,14 @@ def test_both_phases_stop_at_their_limit_on_bytes(c, monkeypatch):
     assert listed(c, bytes_max=5_000) == (b"abd", [0, 1], True)
 
 
+def test_each_page_adds_the_values_that_it_has_read_to_the_work_of_the_node(c):
+    reads = c.nodes[1].table.reads
+    for _ in range(3):
+        before_bytes = reads.work_bytes
+        page = answer_to(c, merge_of(0, 1, 2, heads=True))
+        assert reads.work_bytes - before_bytes > len(page.keys) * len(VALUE)
+
+
 def test_r6_a_page_waits_for_the_writes_that_it_has_seen(c):
     c.submit(1, c.new(Put(b"g", VALUE), slot=2))
     asked = c.ask(1, merge_of(0, 2))

@@ -131,6 +131,14 @@ def test_gets_without_a_quorum_are_returned_in_the_end(cluster):
     assert found(cluster) == [("gets", None)]
 
 
+def test_a_withdrawn_get_does_not_cancel_other_gets(cluster):
+    for ticket in ("withdrawn", "waiting"):
+        read(cluster, ticket=ticket)
+    cluster.nodes[1].table.reads.withdraw(["withdrawn"])
+    cluster.settle()
+    assert [ticket for ticket, _ in found(cluster)] == ["waiting"]
+
+
 def test_gets_can_be_withdrawn(cluster):
     for ticket in ("first", "second"):
         read(cluster, ticket=ticket)

@@ -36,6 +36,12 @@ def test_r36_each_slot_gets_one_operation_also_after_a_retry():
     assert [c.read(A), c.read(B), c.read(C)] == [1, 2, 3]
 
 
+def test_r36_the_keys_of_all_participants_are_reported_so_that_their_update_turns_end():
+    c = Slots(ALONE)
+    c.submit(1, c.new(Atomic([put(A, 1), put(B, 2), put(C, 3)], across_slots=True)))
+    assert c.nodes[1].table.take_outputs().finished_keys == [B, C]
+
+
 def test_r36_a_conflict_writes_nothing():
     c = Slots(ALONE)
     assert c.transact(put(A, 1), put(B, 2), put(C, 3, expect=PRESENT)).answer == Conflict(b"", C)

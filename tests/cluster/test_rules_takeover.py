@@ -365,6 +365,15 @@ def test_r11_a_transfer_happens_at_once_or_not_at_all(missed: int) -> None:
     assert seen == {False, True}
 
 
+def test_r11_a_member_at_the_position_of_its_primary_gets_no_content() -> None:
+    c = Cluster()
+    c.put(1, b"k", 1)
+    c.settle()
+    slot = c.slot(3)
+    c.inject(3, 1, Gap(SLOT, slot.established, slot.position, slot.runs, slot.left_at))
+    assert c.wire(1, 3) == []
+
+
 def test_r11_content_is_acknowledged_after_the_fsync() -> None:
     c = Cluster()
     write_past(c, 3, 3)

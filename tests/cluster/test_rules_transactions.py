@@ -33,12 +33,14 @@ from kvstore.cluster.operations import (
     Incr,
     Put,
     Scan,
+    Stale,
     first_key,
 )
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record, pack_version, record_version
 from kvstore.cluster.replication.messages import Compare, Malformed, Step
 from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.speeds import SpeedReport
 from kvstore.cluster.replication.steps import (
     CoordinationId,
     Finish,
@@ -49,7 +51,7 @@ from kvstore.cluster.replication.steps import (
     Vote,
 )
 from kvstore.cluster.replication.transaction_records import TRANSACTION_RECORDS
-from kvstore.cluster.transactions import coordinator
+from kvstore.cluster.transactions import coordinator, deadlocks
 from kvstore.storage.engine import Table
 from tests.support.core_harness import Cluster
 
@@ -172,6 +174,7 @@ def test_r22_a_batch_writes_all_of_its_slots_and_leaves_nothing_behind(owners):
     assert [c.read(A), c.read(B), c.read(C)] == [1, 2, None]
     c.assert_clean()
     assert c.transactions(1).counts().committed_total == 1
+    assert c.transactions(1).counts().aborted_total == 0
     assert not any(node.table.is_busy for node in c.nodes.values())
 
 
@@ -199,6 +202,22 @@ def test_r22_a_repeated_lock_gets_the_same_vote(c):
     first, second = c.steps(Vote)
     assert first == second
     assert len(c.records(2, 1)) == 1
+
+
+def sending_times_ms(c, kind, duration_ms):
+    """Let time pass, and return when steps of a kind were sent. They must be kept back."""
+    times_ms = []
+    for elapsed_ms in range(50, duration_ms + 1, 50):
+        c.kept.clear()
+        c.wait(50)
+        times_ms += [elapsed_ms for _ in c.steps(kind)]
+    return times_ms
+
+
+def test_r22_a_lost_lock_is_sent_again_at_growing_intervals(c):
+    c.stop(Lock)
+    c.transact(put(A, 1), put(B, 1))
+    assert sending_times_ms(c, Lock, 1_200) == [50, 150, 350, 750, 1_150]
 
 
 def test_r22_a_conflict_in_a_participant_writes_nothing(c):
@@ -245,6 +264,26 @@ def test_r5_more_retried_batches_than_the_limit_of_ids_commit(c, monkeypatch, vo
     assert c.primary(1).ballot > ballot, "the answered retries count"
 
 
+@pytest.mark.parametrize(("in_flight", "kind"), [(2, Stale), (3, Stale), (4, Done)])
+def test_r5_with_slow_disks_a_batch_gets_a_newer_position_if_the_log_reaches_back_to_it(
+    c, monkeypatch, in_flight, kind
+):
+    monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_ENTRIES_MAX", 2)
+    monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_EVICTION_STEP", 1)
+    for node in c.ids:
+        c.nodes[1].table.speeds.learn(node, SpeedReport(sync_ms=512))
+    seen = c.version(1)
+    for number in range(5):
+        c.put(1, A, number)
+        c.settle()
+    for number in range(in_flight):
+        c.put(1, A, number)
+    assert len(c.log(1)) == 3
+    asked = c.ask(1, Atomic([put(A, 1), put(B, 1)], across_slots=True), seen=seen)
+    c.settle()
+    assert type(asked.answer) is kind
+
+
 def test_r22_no_key_is_locked_for_a_participant_without_a_primary(c):
     c.nodes[1].table.peer_down(3)
     c.stop(Lock)
@@ -268,6 +307,8 @@ def test_r22_a_coordination_without_a_vote_ends_after_two_seconds(c):
     assert asked.answer is None
     c.wait(50)
     assert reason(asked) == PARTICIPANT
+    assert "did not lock the key in time. The transaction has keys in 2" in asked.answer.detail
+    assert c.transactions(1).counts().aborted_total == 1
     assert c.read(B) is None
 
 
@@ -376,6 +417,25 @@ def test_r24_batches_need_no_timer_in_any_order_of_steps(in_order_max, monkeypat
             Cluster.inject(c, *c.kept.pop(first))
             c.settle()
         assert {type(each.answer) for each in batches} == {Done}, seed
+
+
+def request_a_locked_key(c, *, may_wait):
+    c.undecided(put(A, 1), put(B, 1))
+    c.kept.clear()
+    lock = Lock(CoordinationId(0, Ballot(1, 1), 99), [put(B, 2)], may_wait=may_wait)
+    c.inject(1, 2, Step(1, lock))
+
+
+def test_r24_a_lock_that_may_not_wait_gets_a_vote_without_a_result(c):
+    request_a_locked_key(c, may_wait=False)
+    assert [vote.result for vote in c.steps(Vote)] == [None]
+
+
+def test_r24_a_wait_that_could_deadlock_fails_an_assertion(c, monkeypatch):
+    request_a_locked_key(c, may_wait=True)
+    monkeypatch.setattr(deadlocks, "may_wait", lambda *_: False)
+    with pytest.raises(AssertionError, match="R24"):
+        c.transactions(2).check()
 
 
 def test_r24_a_decision_gives_way_to_a_batch_with_a_priority(c):
@@ -497,6 +557,12 @@ def test_r28_an_open_coordination_has_no_answer(c):
     c.stop()
     assert type(asked.answer) is Done
     assert c.read(B) == 1
+
+
+def test_r28_an_unanswered_inquiry_is_repeated_at_a_fixed_interval(c):
+    c.stop(Vote, Inquire)
+    c.transact(put(A, 1), put(B, 1))
+    assert sending_times_ms(c, Inquire, 300) == [50, 150, 250]
 
 
 def test_r28_a_committed_decision_is_answered_with_its_version(c):

@@ -10,6 +10,7 @@ import pytest
 from kvstore.cluster.gossip.members import MemberEvent, MemberState, MemberUpdate
 from kvstore.cluster.gossip.messages import Ping, PingAck, PingNack, PingReq
 from kvstore.cluster.gossip.settings import SwimSettings
+from kvstore.cluster.gossip.suspicion import Suspicion
 from kvstore.cluster.gossip.swim import Swim
 from tests.support.gossip_cluster import GossipCluster
 
@@ -115,6 +116,17 @@ def test_a_ping_tells_a_suspected_member_that_it_is_suspected() -> None:
         swim._piggyback(3)
     [(_, ack)] = swim.on_message(2, Ping(2, []), 1)
     assert MemberUpdate(2, 0, SUSPECT, 9) in ack.updates
+
+
+def test_only_new_and_needed_confirmations_are_gossiped() -> None:
+    suspicion = Suspicion(2, 0, expected=2, timeout_ms_min=500, timeout_ms_max=3_000)
+    gossiped = [accuser for accuser in (2, 3, 3, 4, 5) if suspicion.confirm(accuser)]
+    assert gossiped == [3, 4]
+    assert suspicion.due_ms == 500
+
+
+def test_a_suspicion_timeout_can_be_fixed() -> None:
+    assert Suspicion(2, 0, expected=2, timeout_ms_min=500, timeout_ms_max=500).due_ms == 500
 
 
 def test_an_answer_corrects_a_refuted_accusation() -> None:

@@ -17,7 +17,14 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.cluster.placement.assign import LOAD_MAX, PARTNERS_MAX, SEPARATION_MOVES_PER_SLOT
+from kvstore.cluster.placement.assign import (
+    LOAD_MAX,
+    LOAD_MIN,
+    PARTNERS_MAX,
+    SEPARATION_MOVES_PER_SLOT,
+    VIRTUAL_NODES_PER_SLOT,
+)
+from kvstore.cluster.placement.ring import Ring
 from kvstore.cluster.placement.shares import fill, primary_shares, replica_shares
 from kvstore.cluster.topology.changes import (
     Away,
@@ -404,6 +411,18 @@ def test_the_work_of_a_dead_primary_is_spread_over_the_others(count: int) -> Non
     for dead in topology.nodes:
         heirs = Counter(second for first, second, _ in owners_of(topology) if first == dead.id)
         assert max(heirs.values()) <= 1.35 * heirs.total() / (count - 1)
+
+
+def test_a_node_that_joins_many_others_gets_its_share() -> None:
+    joined = loads(apply_change(cluster(12, slot_count=256), Join(node(99, "z0"))))
+    assert joined.held[99] >= LOAD_MIN * joined.held_shares[99]
+
+
+def test_a_new_node_takes_the_slots_nearest_to_its_virtual_nodes() -> None:
+    joined = apply_change(cluster(1, replicas=1, slot_count=64), Join(node(99, "z0")))
+    ring = Ring({joined.nodes[-1].seat: VIRTUAL_NODES_PER_SLOT * 64 // 2}, 64)
+    owners = owners_of(joined)
+    assert {owners[slot] for slot in sorted(range(64), key=ring.distance)[:32]} == {(99,)}
 
 
 def test_the_table_does_not_grow_with_every_node_that_left() -> None:
