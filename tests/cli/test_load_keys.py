@@ -41,7 +41,7 @@ def test_the_missing_key_field_is_named(content, options):
 
 
 def test_key_fields_are_joined_in_the_given_order():
-    assert read("a,b,c\n1,2,3\n", "c, a") == ({"3:1": {"a": "1", "b": "2", "c": "3"}}, {})
+    assert read("a,b,c\n1,2,3\n", "c,a") == ({"3:1": {"a": "1", "b": "2", "c": "3"}}, {})
 
 
 @pytest.mark.parametrize(
@@ -66,9 +66,16 @@ def test_a_header_that_could_be_one_column_gets_a_remark():
     assert read("a,b\n1,2\n", "a,b", delimiter="tab") == ({"1,2": {"a,b": "1,2"}}, {})
 
 
-def test_a_row_with_an_empty_key_field_is_left_out():
-    _, bad = read("a,b\n1,2\n1,\n", "a,b")
-    assert bad == {3: "the field 'b' is empty"}
+@pytest.mark.parametrize(("name", "column"), [("rows.csv", "City, State"), ("rows.tsv", "a,b")])
+def test_a_single_column_with_a_comma_in_its_name_is_not_split(name, column):
+    good, _ = read(f"{column}\nAustin, TX\nBerlin\n", column, name=name)
+    assert list(good) == ["Austin, TX", "Berlin"]
+
+
+def test_a_row_is_left_out_only_if_all_key_fields_are_empty():
+    good, bad = read("a,b,c\n1,,x\n,1,x\n,,x\n", "a,b")
+    assert list(good) == [keys.join("1", ""), keys.join("", "1")]
+    assert bad == {4: "the field 'a,b' is empty"}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 import kvstore
-from kvstore.cli.files import load, outages
+from kvstore.cli.files import bulk, load, outages
 from kvstore.client import delays, retry
 from kvstore.client.exchange import TimedOut
 from kvstore.client.transport.sockets import SocketTransport
@@ -82,6 +82,13 @@ def test_an_overload_beyond_the_retry_budget_does_not_end_a_load(cluster, monkey
     monkeypatch.setattr(retry, "CREDITS_MAX", 1.0)
     cluster.faults.append(refuse_writes(Code.OVERLOADED))
     assert command_here("load", "-", url=cluster.url, stdin=ROWS).returncode == 0
+
+
+def test_a_batch_has_a_limited_size_so_that_it_fits_through_a_slow_link(cluster, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_BYTES_MAX", 200)
+    rows = b"key,value\n" + b"".join(b"{t}%d,%b\n" % (number, b"x" * 100) for number in range(5))
+    assert command_here("load", "-", url=cluster.url, stdin=rows).returncode == 0
+    assert len(cluster.requests) == 3
 
 
 def test_a_slow_attempt_is_reported_while_it_lasts(cluster, monkeypatch, caplog):

@@ -149,6 +149,7 @@ def encoded_dump(declared, codec, key):
         ("LATIN9", "iso8859-15", "5€", None),
         ("WIN1251", "cp1251", "Зоя", None),
         ("KOI8R", "koi8-r", "Зоя", None),
+        ("BIG5", "cp950", "碁恒裏", None),
         ("SJIS", "cp932", "表①", None),  # the second byte is a backslash
         ("LATIN1", "utf-8", "Zoë", None),  # converted after the dump
         ("LATIN1", "cp1251", "Зоя", "cp1251"),

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from kvstore.client.delays import DelayLog
+from kvstore.client.lowlevel import extend_retries
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,21 +28,6 @@ RETRY_S: Final = 60.0
 """Covers a restart of the nodes, and is well below the five minutes in which an upload expires."""
 
 CHECK_EVERY_S: Final = 1.0
-
-
-def extend_retries(client: Client, timeout_s_min: float) -> float:
-    """Connect, and let all later calls retry for at least this long. Return their timeout.
-
-    They also retry after an overload without a budget, so the client must have only one caller.
-
-    Raises:
-        Unavailable: no node answered within the client's original timeout.
-    """
-    client._run(lambda core, deadline: core.ready(deadline), None)
-    client._core._budget.remove_limit()
-    driver = client._driver
-    driver.timeout = max(driver.timeout, timeout_s_min)
-    return driver.timeout
 
 
 class Outages:
@@ -70,7 +56,7 @@ class Outages:
         since = time.monotonic()
         cause = (
             "a node or the network is slow or unavailable; the load stops if a write is not "
-            f"confirmed within {timeout_s:g} s"
+            f"confirmed within {timeout_s:g} s (a longer --timeout raises that)"
         )
         while not done.wait(CHECK_EVERY_S):
             self._delays.warn("the load", "waiting", since, cause)

@@ -40,7 +40,7 @@ _SCRIPT: Final = re.compile(
     r"(?:\s|--.*|\\.*)*+(?:SET .*;|BEGIN;|CREATE TABLE |COPY .* FROM stdin)"
 )
 _CLIENT_ENCODING: Final = re.compile(r"^SET client_encoding = '(\w+)';", re.MULTILINE | re.ASCII)
-_CODECS: Final = {"KOI8R": "koi8-r", "KOI8U": "koi8-u", "SJIS": "cp932"}
+_CODECS: Final = {"BIG5": "cp950", "KOI8R": "koi8-r", "KOI8U": "koi8-u", "SJIS": "cp932"}
 """Python's names for encodings of PostgreSQL. WINnnn is cpnnn, and the other names are the same."""
 _OF_PG_DUMPALL: Final = "-- PostgreSQL database cluster dump"
 

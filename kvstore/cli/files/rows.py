@@ -112,10 +112,12 @@ class Shape(NamedTuple):
 def split_fields(wanted: str) -> tuple[str, ...]:
     """Split a comma-separated list of field names. Any other text is one name.
 
-    >>> split_fields("invoice, item"), split_fields("invoice,")
+    Spaces are kept, so that ``City, State`` still finds only a column of that name.
+
+    >>> split_fields("invoice,item"), split_fields("invoice,")
     (('invoice', 'item'), ('invoice,',))
     """
-    names = tuple(name.strip() for name in wanted.split(","))
+    names = tuple(wanted.split(","))
     return names if len(names) > 1 and all(names) else (wanted,)
 
 
@@ -165,7 +167,7 @@ def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
         raise BadRequest("there is no 'value'; to store whole rows, add --key key")
     key = fields["key"]
     if not isinstance(key, str | bytes):
-        key = _key_text(key, "key")
+        key = _key_of(fields, shape)
     if shape.prefix and key:
         key = shape.prefix + key if isinstance(key, str) else shape.prefix.encode() + key
     if len(fields) == 2:  # the most frequent case
@@ -182,11 +184,13 @@ def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
 
 
 def _key_of(fields: dict[Any, Any], shape: Shape) -> str:
-    """Return the key of a row that is stored as a whole, without the prefix."""
+    """Return the text of a row's key, without the prefix."""
     try:
         texts = [_key_text(fields[name], name) for name in key_fields(shape.wanted, fields)]
     except KeyError:
         raise BadRequest(missing_key(shape, fields)) from None
+    if not any(texts):
+        raise BadRequest(f"the field {shape.wanted!r} is empty")
     return texts[0] if len(texts) == 1 else join(*texts)
 
 
@@ -280,8 +284,6 @@ def _key_text(key: Any, field: str) -> str:
         key = int(key)
     if isinstance(key, bool) or not isinstance(key, str | int):
         raise BadRequest(f"the field {field!r} must be text or a whole number, not {key!r:.40}")
-    if key == "":
-        raise BadRequest(f"the field {field!r} is empty")
     return str(key)
 
 

@@ -365,5 +365,8 @@ def check_text(line: str | None) -> str:
         raise BadRequest(f"the line is longer than {ROW_BYTES_MAX:,} characters")
     if not line.isascii() and (found := _UNDECODED.search(line)) is not None:
         byte = ord(found[0]) - 0xDC00
-        raise BadRequest(f"not valid text: the byte 0x{byte:02X} is invalid in the file's encoding")
+        raise BadRequest(
+            f"not valid text: the byte 0x{byte:02X} is invalid in the file's encoding; "
+            "--encoding selects another"
+        )
     return line
