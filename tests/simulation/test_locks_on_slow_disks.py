@@ -48,6 +48,15 @@ def test_a_lock_that_expires_while_its_owner_leaves_the_line(cluster):
     assert_gives_up(cluster, report, TIMEOUT_S, sync_s=TTL_S / 2)
 
 
+def test_acquire_without_waiting_survives_one_slow_write(cluster):
+    set_sync_time(cluster.machines, TTL_S)
+    task = cluster.caller.process.spawn(lock(cluster.caller.client, "report").acquire(0))
+    cluster.pass_time(TTL_S / 2)
+    set_sync_time(cluster.machines, 0.001)
+    assert happens_within(cluster, TTL_S, task.done)
+    task.result()
+
+
 def test_acquire_without_a_timeout_warns_once_and_outlasts_the_slow_disk(cluster, caplog):
     set_sync_time(cluster.machines, TTL_S)
     task = cluster.caller.process.spawn(lock(cluster.caller.client, "report").acquire())
