@@ -1,8 +1,8 @@
 """The client's side of a turn: a short reservation of a contended key at its primary.
 
 A caller asks for a turn with a read (`cluster.operations.Get`), and its write of the key ends the
-turn. A caller that writes nothing sends a *release*, which is a batch of one condition. At the
-caller's deadline the node ends the turn by itself (`node.routing.update_turns`).
+turn. A caller that writes nothing sends a *release*, which is a batch of one condition. After the
+caller's deadline, the turn expires within a second (`node.routing.update_turns`).
 
 The read and the release share an operation id, whose client id belongs to this turn alone. So a
 late release never ends the turn of another task or thread of the same client.

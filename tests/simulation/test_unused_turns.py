@@ -118,11 +118,12 @@ def test_a_cancelled_caller_leaves_the_queue(cluster, call):
     assert following.done()
 
 
-def test_a_turn_ends_with_the_timeout_of_its_caller(cluster):
+def test_the_timeout_of_a_read_cuts_the_allowance_but_not_the_turn(cluster):
     ask_for_turn(cluster, timeout=0.5)
     _, following = ask_for_turn(cluster)
-    assert not following.done()
-    assert happens_within(cluster, 0.5, following.done)
+    assert queue_of(cluster).allowance_ms > 500
+    assert not happens_within(cluster, 0.7, following.done)
+    assert happens_within(cluster, 0.4, following.done)
 
 
 def test_neither_a_late_release_nor_a_condition_ends_the_turn_of_another_caller(cluster):

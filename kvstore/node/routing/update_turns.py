@@ -7,13 +7,13 @@ next read. The primary's node answers that read when the previous turn has ended
 
 - The key has been written.
 - The caller has sent a *release*, a batch of one condition (`client.turns`). That needs no fsync.
-- The timeout of the caller's read is over.
 - The turn has expired.
 
 On slow disks a turn gets an allowance for its fsyncs (rule 37). It gets that in advance, because a
 transaction may commit through another node. But after a turn has expired, the next gets it only
 when a write of the key arrives: up to release 0.10, an update that writes nothing sends no release,
-and a queue of such callers would use up one allowance each.
+and a queue of such callers would use up one allowance each. The allowance also ends with the
+timeout of the caller's read.
 
 This is only about fairness. Whether a write succeeds is decided by its condition, as always, so
 nothing depends on these queues: they are lost with the node, and plain writers ignore them.
@@ -60,7 +60,8 @@ class _Turn:
 
     @property
     def end_ms(self) -> int:
-        return min(self.until_ms + self.allowance_ms, self.deadline_ms)
+        # A transaction may give its read only half of its time, so the turn itself is never cut.
+        return max(self.until_ms, min(self.until_ms + self.allowance_ms, self.deadline_ms))
 
 
 class UpdateTurns:
@@ -172,10 +173,9 @@ class UpdateTurns:
         now_ms = self._now_ms()
         following = []
         for key, turn in list(self.open.items()):
-            if turn.deadline_ms <= now_ms:
-                following += self._pass_turn(key)
-            elif turn.end_ms <= now_ms:
-                following += self._pass_turn(key, has_allowance=False)
+            if turn.end_ms <= now_ms:
+                has_timed_out = turn.deadline_ms <= now_ms
+                following += self._pass_turn(key, has_allowance=has_timed_out)
         return following
 
     def _pass_turn(self, key: bytes, *, has_allowance: bool = True) -> list[Ticket]:
