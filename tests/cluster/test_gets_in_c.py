@@ -183,7 +183,6 @@ def test_requests_with_one_key_each_are_read_together():
         {"offsets": [1]},
         {"system": True},
         {"confirmed": b"abcd"},
-        {"snapshot": True},
     ],
 )
 def test_other_frames_are_left_to_the_decoder(changes):
@@ -191,6 +190,14 @@ def test_other_frames_are_left_to_the_decoder(changes):
     assert gets_in(encode_frame(request)) is not None
     changed = msgspec.structs.replace(request, **changes)
     assert gets_in(encode_frame(changed)) is None
+
+
+def test_only_a_single_frame_may_ask_for_a_snapshot():
+    plain = Request(1, 2, 3, False, 4, 0, [Get(b"k")], [])
+    snapshot = msgspec.structs.replace(plain, snapshot=True)
+    assert gets_in(encode_frame(snapshot)) == ([1], [b"k"])
+    assert gets_in(encode_frames([plain, snapshot])) is None
+    assert gets_in(encode_frames([snapshot, plain])) is None
 
 
 def test_a_request_of_release_0_10_is_read_too():

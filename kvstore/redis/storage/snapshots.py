@@ -16,7 +16,12 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX, SNAPSHOT_KEYS_MAX
+from kvstore.cluster.limits import (
+    ATOMIC_WRITES_MAX,
+    FRAME_BYTES_MAX,
+    SNAPSHOT_BYTES_MAX,
+    SNAPSHOT_KEYS_MAX,
+)
 from kvstore.cluster.operations import ABSENT, Check
 
 if TYPE_CHECKING:
@@ -83,7 +88,7 @@ async def repair(
     if kind is Repair.NEW and len(changing) > SNAPSHOT_KEYS_MAX:
         changing = {key for key in changing if records[key] is not None}
     for _ in range(REPAIRS_MAX):
-        latest = await _read_snapshot(store, changing)
+        latest = await _reread_at_once(store, {key: records[key] for key in changing})
         if latest is None:
             return None
         # If the remaining keys are unchanged, they had the same values during the atomic read
@@ -122,15 +127,16 @@ def _may_be_changing(record: Record | None, newest_before: bytes) -> bool:
     return record is None or record.version > newest_before
 
 
-async def _read_snapshot(store: Store, keys: Collection[bytes]) -> Records | None:
-    """Return the records of `keys` at one moment; None if the node does not read them so."""
-    if len(keys) > SNAPSHOT_KEYS_MAX:
-        return None
-    if not keys:
+async def _reread_at_once(store: Store, records: Records) -> Records | None:
+    """Read these records again at one moment; None if they are too large, or the node does not."""
+    if not records:
         return {}
-    ordered = list(keys)
-    records, snapshot_count = await store.read_snapshot(ordered)
-    return dict(zip(ordered, records, strict=True)) if snapshot_count == len(keys) else None
+    size_bytes = sum([len(record.value) for record in records.values() if record is not None])
+    if len(records) > SNAPSHOT_KEYS_MAX or size_bytes >= SNAPSHOT_BYTES_MAX:
+        return None
+    keys = list(records)
+    latest, snapshot_count = await store.read_snapshot(keys)
+    return dict(zip(keys, latest, strict=True)) if snapshot_count == len(keys) else None
 
 
 async def _read(store: Store, keys: Collection[bytes]) -> Records:
