@@ -94,6 +94,9 @@ def _break_tasks_soon(*_):
 
 def _break_tasks():
     """Raise an exception in each background task of the product, at the point where it waits."""
+    # A task may wait for a thread, whose result would fail an assertion of asyncio afterwards.
+    copy = asyncio.futures._copy_future_state
+    asyncio.futures._copy_future_state = lambda source, dest: dest.done() or copy(source, dest)
     for task in asyncio.all_tasks():
         code = task.get_coro().cr_code
         is_of_product = code.co_filename.startswith(str(ROOT / "kvstore"))
