@@ -44,3 +44,22 @@ def test_a_slot_without_a_quorum_does_not_hold_up_later_resets():
     resets.pending[1] = 1
     step = next(resets.next_fetch(queue).flow)
     assert {scan.slot for send in step.sends for scan in send.frame.ops} == {0, 1}
+
+
+def test_other_slots_are_fetched_while_a_failed_one_waits_for_its_retry():
+    now = 0.0
+    with FakeCluster() as cluster:
+        core = ClientCore(cluster.addresses, now=lambda: now)
+        core.table.load(cluster.routes(), now)
+    resets = Resets(core, b"")
+    queue = WatchQueue(first=0, slots=2)
+    resets.pending[0] = 1
+    resets.next_fetch(queue)
+    resets.on_fetched(Fetched({0: Failed(Code.UNAVAILABLE, "no quorum")}, has_broken=False), queue)
+    assert resets.due > now
+    resets.pending[1] = 1
+    assert resets.due <= now
+    step = next(resets.next_fetch(queue, skipped=resets.paused).flow)
+    assert {scan.slot for send in step.sends for scan in send.frame.ops} == {1}
+    now += FETCH_RETRY_S
+    assert 0 not in resets.paused

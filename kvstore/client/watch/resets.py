@@ -12,6 +12,7 @@ before the pages are complete, the next fetches ask for less.
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.client.exchange import Broken, Exchange, TimedOut
@@ -21,6 +22,8 @@ from kvstore.cluster.operations import Failed, Operation, Page, Scan
 from kvstore.cluster.records import record_version, unpack_version
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
     from kvstore.client.watch.queue import WatchQueue
@@ -37,7 +40,7 @@ SHRINK_FACTOR: Final = 8
 """A fetch that has failed with a lost answer makes the next one this much smaller."""
 
 FETCH_RETRY_S: Final = 3.0
-"""Seconds for which a fetch retries its scans, and the longest pause before the next fetch."""
+"""Seconds for which a fetch retries its scans, and the longest pause of a failed slot."""
 
 TRANSFER_TIMEOUT_S: Final = 600.0
 """Limit on the time in which an answer arrives. The transport notices silence much earlier."""
@@ -71,8 +74,8 @@ class Resets:
         self._prefix = prefix
         self.pending: dict[int, int] = {}
         """Slots that are not completely fetched, each with the sequence to continue after."""
-        self.due = core.now()
-        """When the next fetch may start."""
+        self._retry_at = core.now()
+        """When the slots whose scans have failed may be fetched again."""
         self._window: dict[int, bytes] = {}
         """Slots that are being fetched, each with the last key that has arrived."""
         self._sequences: dict[int, dict[bytes, int]] = {}
@@ -83,14 +86,26 @@ class Resets:
         """When the running fetch started; None if there is none."""
         self._failing_since: dict[int, float] = {}
 
-    def next_fetch(self, queue: WatchQueue) -> AwaitFetch:
+    @property
+    def due(self) -> float:
+        """When the next fetch may start. Only slots whose scans have failed must pause."""
+        all_fail = len(self._failing_since) >= min(len(self.pending), WINDOW_SLOTS)
+        return self._retry_at if all_fail else -inf
+
+    @property
+    def paused(self) -> Container[int]:
+        """The slots that wait for their retry. A fetch ends only with its slowest scan."""
+        return self._failing_since if self._core.now() < self._retry_at else ()
+
+    def next_fetch(self, queue: WatchQueue, skipped: Container[int] = ()) -> AwaitFetch:
         """Return the step that waits for the next pages. Queue a `Reset` before a slot's first."""
         if self._started_at is None:
             # Slots whose scans fail may have no quorum, and must not hold up the others.
             if self._window.keys() <= self._failing_since.keys():
                 self._fill_window(queue)
             self._started_at = self._core.now()
-        slots = list(self._window)[: WINDOW_SLOTS // self._divisor]
+        slots = [slot for slot in self._window if slot not in skipped]
+        slots = slots[: WINDOW_SLOTS // self._divisor]
         shares = self._divisor * len(slots)
         limit = FETCH_KEYS // shares
         size = FETCH_BYTES // shares
@@ -143,7 +158,7 @@ class Resets:
                 # A token from among the next slots' keys must not fetch this slot again.
                 queue.put(SlotProgress(slot, completed[slot]))
         if has_failed:
-            self.due = now + FETCH_RETRY_S * self._core.chance.random()
+            self._retry_at = now + FETCH_RETRY_S * self._core.chance.random()
         if not fetched.has_broken:
             self._divisor = max(self._divisor // 2, 1)
         elif has_failed:
