@@ -71,6 +71,17 @@ async def test_a_large_read_of_a_few_busy_keys_delays_no_writer(gateways, db):
         assert store.batches == batches
 
 
+async def test_one_busy_value_of_any_size_needs_no_validation(gateways, db):
+    names = [f"key:{number}" for number in range(3)]
+    await db.mset(dict.fromkeys(names, bytes(300_000)))
+    other = await gateways.client(await gateways.open())
+    await other.set(names[0], bytes(300_001))
+    (store,) = gateways.servers[0].gateway.stores
+    batches = store.batches
+    assert [*map(len, await db.mget(names))] == [300_001, 300_000, 300_000]
+    assert store.batches == batches
+
+
 async def test_usual_reads_need_one_request(gateways, db):
     names = [f"key:{number}" for number in range(500)]
     await db.mset(dict.fromkeys(names, 0))

@@ -131,10 +131,13 @@ async def _reread_at_once(store: Store, records: Records) -> Records | None:
     """Read these records again at one moment; None if they are too large, or the node does not."""
     if not records:
         return {}
-    size_bytes = sum([len(record.value) for record in records.values() if record is not None])
-    if len(records) > SNAPSHOT_KEYS_MAX or size_bytes >= SNAPSHOT_BYTES_MAX:
+    sizes = {key: 0 if record is None else len(record.value) for key, record in records.items()}
+    keys = sorted(sizes, key=sizes.__getitem__)  # the last record may exceed the limit
+    if (
+        len(keys) > SNAPSHOT_KEYS_MAX
+        or sum([sizes[key] for key in keys[:-1]]) >= SNAPSHOT_BYTES_MAX
+    ):
         return None
-    keys = list(records)
     latest, snapshot_count = await store.read_snapshot(keys)
     return dict(zip(keys, latest, strict=True)) if snapshot_count == len(keys) else None
 
