@@ -41,7 +41,7 @@ def test_the_missing_key_field_is_named(content, options):
 
 
 def test_key_fields_are_joined_in_the_given_order():
-    assert read("a,b,c\n1,2,3\n", "c,a") == ({"3:1": {"a": "1", "b": "2", "c": "3"}}, {})
+    assert read("a,b,c\n1,2,3\n", "c, a") == ({"3:1": {"a": "1", "b": "2", "c": "3"}}, {})
 
 
 @pytest.mark.parametrize(

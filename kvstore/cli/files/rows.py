@@ -112,12 +112,10 @@ class Shape(NamedTuple):
 def split_fields(wanted: str) -> tuple[str, ...]:
     """Split a comma-separated list of field names. Any other text is one name.
 
-    Spaces are kept, so that ``City, State`` still finds only a column of that name.
-
-    >>> split_fields("invoice,item"), split_fields("invoice,")
+    >>> split_fields("invoice, item"), split_fields("invoice,")
     (('invoice', 'item'), ('invoice,',))
     """
-    names = tuple(wanted.split(","))
+    names = tuple(name.strip() for name in wanted.split(","))
     return names if len(names) > 1 and all(names) else (wanted,)
 
 
