@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import OutcomeUnknown, VersionConflict
 from tests.simulation.bank import TOTAL, Teller, accounts_of, faults_of
-from tests.simulation.checkers import Batch, Conflicted, Delete, Get, Put
+from tests.simulation.checkers import Batch, Conflicted, Delete, Event, Get, Put
 from tests.simulation.phantoms import WORKLOADS, Phantoms, Worker
 from tests.simulation.process_loop import Violation
 from tests.simulation.workload import EPOCH_S, REFUSALS, TTL_S, Customer
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from random import Random
 
     from kvstore.client.aio import AsyncClient
-    from tests.simulation.checkers import Event
     from tests.simulation.machines import Caller
     from tests.simulation.plan import Plan
     from tests.simulation.workload import History
@@ -45,6 +44,8 @@ class Bank:
     def __init__(self) -> None:
         self.tellers: list[Teller] = []
         self.faults: list[str] = []
+        self.transfers: list[Event] = []
+        """The acknowledged transfers, for observers. They are not part of the history."""
         self.closing_state: dict[str, Any] = {}
 
     async def open(self, db: AsyncClient) -> None:
@@ -101,6 +102,7 @@ class TransactingCustomer(Customer):
             self._jitter_seconds = self._pause_seconds = plan.delay_seconds
         self._teller = Teller(caller.client, self._name, rng, bank.faults, tag="")
         bank.tellers.append(self._teller)
+        self._bank = bank
         self._actions |= {
             "span": self._spanning_batch,
             "transact": self._transact,
@@ -128,8 +130,12 @@ class TransactingCustomer(Customer):
         return TTL_S if "ttl" in self._kinds and self._rng.random() < 0.3 else None
 
     async def _serve(self, _: str) -> None:
+        began_at = self._history.now
         with suppress(OutcomeUnknown, *REFUSALS):
-            await self._teller.serve()
+            if transfer := await self._teller.serve():
+                key, _write = transfer.writes[0]
+                event = Event(self._name, key, transfer, began=0, began_at=began_at, ended=0)
+                self._bank.transfers.append(event)
 
     async def _work(self, workload: str, _: str) -> None:
         await self._worker.work(workload)

@@ -16,6 +16,7 @@ from functools import partial
 
 from kvstore.client.transactions.attempts import Attempt
 from kvstore.errors import KVError, OutcomeUnknown
+from tests.simulation.checkers import Batch, Delete, Put
 
 TAG = "{bank}"
 
@@ -48,6 +49,7 @@ class Teller:
         self._tag, self._accounts = tag, accounts_of(tag)
         self.transfers = self.unknown = self.audits = 0
         self.stopping = False
+        self._last_attempt = None
         self._db, self._rng, self._faults = db, rng, faults
 
     async def run(self, pause_seconds):
@@ -58,12 +60,13 @@ class Teller:
                 await asyncio.sleep(self._rng.uniform(0, pause_seconds))
 
     async def serve(self):
-        """Make one transfer or one audit."""
+        """Make one transfer or one audit. Return the committed transfer as a `Batch`, or None."""
         if self._rng.random() < 0.7:
             await self._transfer_once()
-        else:
-            await self._db.transact(self._audit)
-            self.audits += 1
+            return self._last_attempt
+        await self._db.transact(self._audit)
+        self.audits += 1
+        return None
 
     def check_count(self, count):
         """Compare the stored count of transfers with what the teller was told."""
@@ -84,11 +87,17 @@ class Teller:
         keys = [self._accounts[at] for at in (source, source ^ 1, target)]
         balance, cover, other = [await tx.get(key, 0) for key in keys]
         amount = self._rng.choice((balance + cover, (balance + cover) // 2))
-        for key, new in ((keys[0], balance - amount), (keys[2], other + amount)):
+        balances = ((keys[0], balance - amount), (keys[2], other + amount))
+        for key, new in balances:
             tx.put(key, new) if new else tx.delete(key)
         count = await tx.get(self.count_key, 0)
         self.check_count(count)
         tx.put(self.count_key, count + 1)
+        writes = [(key, Put(new) if new else Delete()) for key, new in balances]
+        self._last_attempt = Batch(
+            writes=(*writes, (self.count_key, Put(count + 1))),
+            reads=((keys[0], balance or None), (keys[2], other or None)),
+        )
 
     async def _audit(self, tx):
         if self._rng.random() < 0.5:

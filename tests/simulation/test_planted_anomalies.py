@@ -13,7 +13,7 @@ from kvstore import AsyncClient
 from kvstore.cluster.slot_table import SlotTable
 from tests.simulation import plants, simulate
 from tests.simulation.observer import Observer
-from tests.simulation.plan import draw_plan
+from tests.simulation.plan import TransactionWork, draw_plan
 from tests.simulation.shrink import run
 from tests.simulation.world import SLOT_COUNT
 
@@ -104,6 +104,20 @@ def test_one_missing_event_is_found(deliver, kind):
 def test_missing_deletions_are_found(deliver):
     deliver(lambda events: [] if events[-1].type == "delete" else events[-1:])
     assert "no event for delete" in fault_of("put", "delete", observers=1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "dropped"),
+    [("span", "delete"), ("transact", "delete"), ("bank", "delete"), ("bank", "put")],
+)
+def test_missing_events_of_transactions_are_found(deliver, kind, dropped):
+    deliver(lambda events: [] if events[-1].type == dropped else events[-1:])
+    work = TransactionWork(
+        customers=2, keys=3, kinds=(kind,), step_fault_chance=0.0, is_contended=True
+    )
+    _, fault = run(0, replace(PLAN, kinds=("get",), observers=1, transactions=work))
+    assert "no event for" in fault
+    assert dropped in fault
 
 
 @pytest.mark.parametrize("again", [1, 4], ids=["doubled", "out of order"])

@@ -458,8 +458,9 @@ class World:
         for event in self.history.events[self._last_look :]:
             if event.answer is not None:
                 state[event.key] = event.answer[0]
+        events = self.history.events + self.bank.transfers
         for observer in self.observers:
-            if wrong := observer.missed(self.history.events) + observer.differences(state):
+            if wrong := observer.missed(events) + observer.differences(state):
                 yield f"{wrong[:3]}; {observer.describe_errors()}"
 
     def _judge(self) -> None:
