@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from kvstore.backup.folders.local import LocalFolder
 from kvstore.backup.folders.names import is_generated
 from kvstore.backup.folders.protocol import data_files
 from kvstore.backup.history import History
+from kvstore.backup.overlay import merge
+from kvstore.backup.reader import Reader
 from kvstore.errors import CorruptValue
 from tests.support.archives import AS_DATA
 
@@ -39,6 +42,32 @@ def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with kvstore.open(folder, read_only=True) as db, pytest.raises(CorruptValue, match="damaged"):
         db.get("large")
+
+
+def test_a_restore_with_deltas_needs_the_list_of_slots_but_not_their_count(tmp_path):
+    with tarfile.open(BACKUPS[0].with_name("format-3.tar.xz")) as packed:
+        packed.extractall(tmp_path, **AS_DATA)
+    folder = tmp_path / "format-3"
+    file = min(folder.glob("*.backup"))
+    metadata = json.loads(file.read_text())
+
+    def rows_with(**damage):
+        file.write_text(json.dumps(metadata | damage))
+        history = History(LocalFolder(folder))
+        merged = merge(history, *history.chain_to(history.choose(4, print)))
+        return list(Reader(history.folder, merged).all_rows())
+
+    for slots in (metadata["slots"][:1], metadata["slots"][::-1]):
+        with pytest.raises(CorruptValue, match="it lists"):
+            rows_with(slots=slots)
+    with pytest.raises(CorruptValue, match="which a delta changes"):
+        rows_with(slots=[], keys=0)
+    assert rows_with() == rows_with(slot_count=8) == rows_with(slot_count=32)
+    assert verify(History(LocalFolder(folder)), lambda _: None)
+    with pytest.raises(CorruptValue, match="slot_count"):
+        kvstore.open(folder, read_only=True, at=4)
+    with pytest.raises(CorruptValue, match="slot_count"):
+        list(kvstore.history(folder, key="user:1"))
 
 
 def test_each_point_of_format_3_can_be_read(tmp_path):
