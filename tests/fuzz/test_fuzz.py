@@ -69,6 +69,8 @@ def hang(*_):
     ("target", "name", "planted", "fault"),
     [
         ("peer_port", "entry_points.MAGIC", b"none", "only 0 of 250 inputs were accepted"),
+        ("peer_port", "mutation.Mutator.packed", lambda *_: b"\xc1", "only 0 of"),
+        ("client_port", "mutation.Mutator.packed", lambda *_: b"\xc1", "only 0 of"),
         ("redis_requests", "redis_targets.RequestReader.next", lambda _: None, "only 0 of"),
         ("redis_patterns", "redis_targets.literal_prefix", lambda text: text, "AssertionError"),
         ("backup_folders", "backup_targets.find_damage", lambda *_: [], "the check passes"),
