@@ -12,7 +12,7 @@ import pytest
 from kvstore.node.clock import SystemClock
 from tests.nemesis.altered_node import set_offset, shift_clock
 from tests.nemesis.damage import DamageReports
-from tests.nemesis.faults import Nemesis, flip
+from tests.nemesis.faults import Diagnosis, Nemesis, flip
 from tests.nemesis.judge import LOOK, Span, Times, judge_chunk
 from tests.nemesis.ledger import CHUNK_EPOCHS, Files, Ledger, chunk_of, chunks_in, read_rows
 from tests.nemesis.nemesis import Outcome, stalled
@@ -110,6 +110,29 @@ def test_an_injection_that_crashes_ends_the_run_and_counts_as_no_fault(monkeypat
         nemesis.stop()
     assert nemesis.spans == []
     assert "AttributeError" in nemesis.troubles[0]
+
+
+def test_a_corruption_needs_a_file_that_is_not_empty(tmp_path, monkeypatch):
+    log = tmp_path / "db/1.log"
+    log.parent.mkdir()
+    log.touch()
+    node = SimpleNamespace(name="n1", directory=tmp_path)
+    arena = SimpleNamespace(
+        links=None,
+        has_small_disk=False,
+        damage=DamageReports(tmp_path),
+        end=lambda _: None,
+        start=lambda _: log.read_bytes() or log.write_bytes(bytes(100)),
+        wait_ready=lambda *_: True,
+    )
+    nemesis = Nemesis(arena, Random(1), ["rot-log"], print)
+    monkeypatch.setattr(nemesis, "_replace_disk", lambda _: None)
+    nemesis._corrupt(node, "*.log", seconds=0)
+    assert any(log.read_bytes())
+
+    monkeypatch.setattr("tests.nemesis.faults.HEAL_S", 0)
+    with pytest.raises(Diagnosis, match="file to corrupt"):
+        nemesis._corrupt(node, "*.sst", seconds=0)
 
 
 def test_a_workload_whose_operations_are_all_refused_has_stalled(tmp_path):
