@@ -20,7 +20,7 @@ from tests.support import virtual_time
 pytestmark = pytest.mark.virtual_time
 
 AT_ONCE = ["commit"]
-IN_TURN = ["take_turn", "read", "commit"]
+IN_TURN = ["take_turn", "read_snapshot", "commit"]
 
 
 class Gateway:
