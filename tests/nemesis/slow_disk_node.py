@@ -78,8 +78,9 @@ def snapshot_in_slices():
 def snapshot_from_two_answers():
     """The client repeats only the gets that timed out, and takes both answers for one moment."""
 
-    async def read_snapshot(store, keys):
-        return await store.read(keys), len(keys)
+    async def read_snapshot(store, keys, read=Store.read_snapshot):
+        records, _ = await read(store, keys)
+        return records, len(keys)
 
     router.snapshot_read_of = lambda *_: None
     Store.read_snapshot = read_snapshot
