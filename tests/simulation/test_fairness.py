@@ -48,7 +48,7 @@ def test_a_client_that_always_wins_lets_a_slow_one_through():
 
     With turns, single calls still have a long tail, so the bound is on the median.
     """
-    assert 0 < median(map(overtakes_of_a_slow_client, range(5))) <= OVERTAKES_MAX
+    assert 0 < median(map(overtakes_of_a_slow_client, range(15))) <= OVERTAKES_MAX
 
 
 @pytest.mark.long
