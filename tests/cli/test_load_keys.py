@@ -68,8 +68,12 @@ def test_a_header_that_could_be_one_column_gets_a_remark():
 
 @pytest.mark.parametrize(("name", "column"), [("rows.csv", "City, State"), ("rows.tsv", "a,b")])
 def test_a_single_column_with_a_comma_in_its_name_is_not_split(name, column):
-    good, _ = read(f"{column}\nAustin, TX\nBerlin\n", column, name=name)
+    notes = []
+    content = f"{column}\nAustin, TX\nBerlin\n"
+    good, _ = read(content, column, name=name, notes=notes)
     assert list(good) == ["Austin, TX", "Berlin"]
+    assert "--delimiter ," in notes[0]
+    assert list(read(f"{column}\n1,2\n", column, name=name, delimiter=",")[0]) == ["1:2"]
 
 
 def test_a_row_is_left_out_only_if_all_key_fields_are_empty():
