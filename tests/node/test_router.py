@@ -503,6 +503,18 @@ def test_a_small_request_does_not_wait_for_a_large_one(site: Site) -> None:
     assert large.results == [DONE] * 100
 
 
+def test_small_batches_and_a_large_request_do_not_wait_for_each_other(site: Site) -> None:
+    site.table.leader = ME
+    of_large = Delete(b"large")
+    of_small = Delete(b"small")
+    site.ask(*[of_large] * 3 * SLICE_OPERATIONS)
+    for _ in range(20):
+        site.submit(Request(7, 5, 100, False, 1_000, 0, [of_small] * 10, []), Caller())
+    site.turn(1)
+    started = Counter(call.operation.key for call in site.table.calls)
+    assert started == {b"small": 200, b"large": 2 * SLICE_OPERATIONS}
+
+
 def test_large_writes_slow_down_when_they_take_longer_than_before(site: Site) -> None:
     site.table.leader = ME
     site.ask(*[LARGE] * 200)

@@ -243,26 +243,24 @@ class Router:
             count = pending.missing
             if not request.system:
                 self.last_request_ms = self.now_ms
-            is_read = type(request.ops[0]) in READS
             if type(request.ops[0]) is Scan:
                 self.reads_total += 1  # counted once, because a scan may cover thousands of slots
-            elif is_read:
+            elif type(request.ops[0]) in READS:
                 self.reads_total += count
                 if count > 1:
                     pending.snapshot = snapshot_read_of(request, pending.slots)
             else:
                 self.writes_total += count
-            # To avoid blocking the event loop, the bulk queue executes expensive work in small
-            # batches. It gets large requests and those with several operations. Once this call has
-            # read more than `SLICE_BYTES`, it also gets the remaining reads.
-            if count > 1 or pending.is_large or (is_read and reads.work_bytes > read_bytes_max):
-                self._bulk.begin(pending)
-                continue
-            pending.next = 1
-            if is_read:
+            if count <= SLICE_OPERATIONS and _has_only_small_writes(pending):
+                # In the bulk queue, each batch would get its own tick, frames and fsync. A busy
+                # node would then never empty that queue again.
+                pending.next = count
+                writes += [(pending, index) for index in range(count)]
+            elif count == 1 and not pending.is_large and reads.work_bytes <= read_bytes_max:
+                pending.next = 1
                 self._read(pending)
-            else:
-                writes.append((pending, 0))
+            else:  # more work would block the event loop, so it is done in slices
+                self._bulk.begin(pending)
         if writes:
             self._route(writes)
 
@@ -302,8 +300,7 @@ class Router:
             end = min(pending.next + SLICE_OPERATIONS, len(ops))
             left.extend(range(pending.next, end))
             pending.next = end
-        if not pending.is_large and READS.isdisjoint(map(type, ops)):
-            # the writes of a small request fit into one slice
+        if _has_only_small_writes(pending):  # they cannot exceed `SLICE_BYTES`
             self._route([(pending, index) for index in left])
             left.clear()
         while left:
@@ -892,6 +889,10 @@ class Router:
         else:
             why = f"slot {number} timed out; its primary may be busy or have a slow disk"
         return Failed(Code.UNAVAILABLE, why if is_read else why + _NOT_WRITTEN, retry_after_ms=100)
+
+
+def _has_only_small_writes(pending: PendingRequest) -> bool:
+    return not pending.is_large and READS.isdisjoint(map(type, pending.request.ops))
 
 
 def _belongs_to_upload(op: Operation) -> bool:
