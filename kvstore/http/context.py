@@ -22,7 +22,9 @@ from kvstore.http.forms import JSON
 from kvstore.http.idempotency import operation_id_of
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
+from kvstore.http.spool import Spool
 from kvstore.http.targets import Query
+from kvstore.http.transfers import Transfers
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -57,6 +59,9 @@ Smaller values take milliseconds. A full batch takes seconds, and if it blocked 
 other nodes would consider this node dead.
 """
 
+ENCODING_MAX: Final = 8
+"""Limit on the large responses that are built at the same time (`large_answers`)."""
+
 _WRITE_HEADERS: Final = ("Content-Type", "If-Match", "If-None-Match")
 """Headers that change the meaning of a write, and so are hashed into its operation id."""
 
@@ -75,6 +80,17 @@ class AppContext:
     watches: list[SharedWatch] = field(default_factory=list)
     measuring: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Lets one report on sizes run at a time, which bounds their memory and load."""
+    downloads: Transfers = field(default_factory=Transfers)
+    uploads: Transfers = field(default_factory=Transfers)
+    encoding_permits: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(ENCODING_MAX)
+    )
+    spool: Spool = field(init=False)
+
+    def __post_init__(self) -> None:
+        """Create the spool from the settings."""
+        spool = Spool(self.settings.spool_memory_bytes_max, self.settings.spool_directory)
+        object.__setattr__(self, "spool", spool)
 
     @property
     def members(self) -> Sequence[Member]:

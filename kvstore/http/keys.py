@@ -11,6 +11,7 @@ A PUT without a condition asks whether the key existed, only to tell 201 from 20
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -49,8 +50,8 @@ from kvstore.cluster.records import (
 )
 from kvstore.errors import CorruptValue
 from kvstore.http.bodies import (
+    StreamedBody,
     body_pieces,
-    first_bytes,
     read_body,
     refuse_arguments,
     refuse_if_overloaded,
@@ -87,7 +88,7 @@ from kvstore.values.codec import unpack_value
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import Callable
 
     from aiohttp import web
 
@@ -181,15 +182,17 @@ async def put(call: Call) -> Answer:
     timeout = call.timeout_s
     content_type = single_header(call.request, "Content-Type") or ""
     is_raw = structured_type(content_type) is None
-    refuse_if_overloaded(call)
     size = call.request.content_length
-    if is_raw and (size is None or size > PART_BYTES):
-        pieces = await body_pieces(call)
-        body = await first_bytes(call, pieces, PART_BYTES)
-        if len(body) > PART_BYTES:
-            return await _put_large(
-                call, body, pieces, match, content_type or RAW, ttl, if_absent=if_absent
-            )
+    is_streamed = is_raw and (size is None or size > PART_BYTES)
+    refuse_if_overloaded(call, is_streamed=is_streamed)
+    if is_streamed:
+        with closing(StreamedBody(call, await body_pieces(call))) as stream:
+            if await stream.fill(PART_BYTES + 1, call.context.settings.body_s_max) > PART_BYTES:
+                return await _put_large(
+                    call, stream, match, content_type or RAW, ttl, if_absent=if_absent
+                )
+            refuse_if_overloaded(call)  # an ordinary value after all, which needs memory
+            body = await stream.buffer.read(PART_BYTES)
     else:
         body = await read_body(call, call.context.settings.body_bytes_max)
     if wanted := digest_of(call):
@@ -254,8 +257,7 @@ def put_answer(outcome: Outcome, key: bytes, primary: dict[str, str]) -> Answer:
 
 async def _put_large(
     call: Call,
-    begin: bytes,
-    pieces: AsyncIterator[bytes],
+    body: StreamedBody,
     match: EntityTags | None,
     content_type: str,
     ttl_ms: int,
@@ -272,9 +274,7 @@ async def _put_large(
             "An Idempotency-Key works only for values up to 1 MiB. To retry a larger PUT, use"
             " If-Match. Nothing was done.",
         )
-    version, existed = await receive(
-        call, begin, pieces, match, content_type, ttl_ms, if_absent=if_absent
-    )
+    version, existed = await receive(call, body, match, content_type, ttl_ms, if_absent=if_absent)
     headers = {"ETag": f'"{version}"'} | call.primary_headers()
     return Answer(status=200 if existed else 201, headers=headers)
 

@@ -9,8 +9,12 @@ of them do no harm.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from kvstore.cluster import limits
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,3 +58,7 @@ class HttpSettings:
 
     A page that reaches this size ends early.
     """
+    spool_memory_bytes_max: int = 48 * 1_048_576
+    """Memory for the buffers of large values and large responses; the rest goes to a file."""
+    spool_directory: Path | None = None
+    """Directory of that file; None for the system's temporary directory."""

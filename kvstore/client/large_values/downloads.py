@@ -84,7 +84,7 @@ class Content:
         if begin >= end:
             return []
         if self.now() - self._checked_at >= REPLACEMENT_CHECK_S:
-            yield from self._keep_parts_alive(max(deadline, self.now() + STEP_TIMEOUT_S_MIN))
+            yield from self.keep_parts_alive(max(deadline, self.now() + STEP_TIMEOUT_S_MIN))
         found = yield from self._parts(range(first, last), deadline)
         if last * size > end:
             found[-1] = found[-1][: end - (last - 1) * size]
@@ -176,7 +176,7 @@ class Content:
         part = pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
         return part if len(part) == self._manifest.part_size(number) else None
 
-    def _keep_parts_alive(self, deadline: float) -> Flow[None]:
+    def keep_parts_alive(self, deadline: float) -> Flow[None]:
         """If the key was overwritten during this download, delay the deletion of the old value.
 
         Nodes delete the old value's parts once its upload record (the record that tracks these

@@ -1,0 +1,193 @@
+"""Buffers for bytes on their way to or from HTTP clients, within one memory budget.
+
+All buffers of a node share a budget of memory. Bytes that do not fit go to a temporary file, as in
+nginx. So a slow or stalled client never holds memory for which another client would have to wait.
+
+There is one file, because the connections may use all other file descriptors. It is divided into
+blocks, and deleted when no block is in use. One thread does its I/O in order, so a block can be
+reused even while the write of a cancelled request is still running.
+
+If the file cannot be written, the bytes stay in memory: a full disk must not stop downloads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import shutil
+import tempfile
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import IO, TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from pathlib import Path
+
+BLOCK_BYTES: Final = 131_072
+"""Size of a block of the file."""
+
+_Piece = memoryview | range
+"""Stored bytes: the bytes themselves, or their offsets in one block of the file."""
+
+
+class Spool:
+    """The memory budget and the temporary file that all buffers share.
+
+    Args:
+        memory_bytes_max: The budget.
+        directory: Where to create the file; None for the system's temporary directory.
+    """
+
+    def __init__(self, memory_bytes_max: int, directory: Path | None) -> None:
+        self._memory_bytes_max = memory_bytes_max
+        self.memory_bytes = 0
+        self.file_bytes = 0
+        self._free_offsets: list[int] = []
+        self._file = _File(directory)
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="http-spool")
+
+    @property
+    def send_bytes(self) -> int:
+        """How much to write to a connection at once. A stalled one holds that outside the budget.
+
+        Large writes are cheaper, so they are used while the file is not needed.
+        """
+        return BLOCK_BYTES if self.file_bytes else 4 * BLOCK_BYTES
+
+    async def store(self, data: memoryview) -> list[_Piece]:
+        """Keep `data` in memory if it fits the budget, and otherwise write it to the file."""
+        if not data:
+            return []
+        if self.memory_bytes + _held_bytes(data) > self._memory_bytes_max:
+            with suppress(OSError):
+                return [*await self._store_in_file(data)]
+        self.memory_bytes += _held_bytes(data)
+        return [data]
+
+    async def load(self, pieces: list[_Piece]) -> bytes:
+        """Return the joined content of stored pieces."""
+        in_memory = [piece for piece in pieces if isinstance(piece, memoryview)]
+        if len(in_memory) < len(pieces):
+            return await asyncio.wrap_future(self._thread.submit(self._file.read, pieces))
+        return b"".join(in_memory)
+
+    def free(self, piece: _Piece) -> None:
+        """Release the memory or the block of a stored piece."""
+        if isinstance(piece, memoryview):
+            self.memory_bytes -= _held_bytes(piece)
+            return
+        self._free_offsets.append(piece.start - piece.start % BLOCK_BYTES)
+        if len(self._free_offsets) * BLOCK_BYTES == self.file_bytes:
+            self._free_offsets.clear()
+            self.file_bytes = 0
+            self._thread.submit(self._file.delete)
+
+    async def _store_in_file(self, data: memoryview) -> list[range]:
+        blocks = [data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)]
+        places = [self._allocate(len(block)) for block in blocks]
+        try:
+            await asyncio.wrap_future(self._thread.submit(self._file.write, places, blocks))
+        except BaseException:
+            for place in places:
+                self.free(place)
+            raise
+        return places
+
+    def _allocate(self, size: int) -> range:
+        if not self._free_offsets:
+            self._free_offsets.append(self.file_bytes)
+            self.file_bytes += BLOCK_BYTES
+        offset = self._free_offsets.pop()
+        return range(offset, offset + size)
+
+
+def _held_bytes(view: memoryview) -> int:
+    """Return the size of the whole object that `view` keeps in memory."""
+    return memoryview(view.obj).nbytes
+
+
+class Buffer:
+    """A FIFO queue of bytes in a `Spool`, for one writer and one reader. It must be closed."""
+
+    def __init__(self, spool: Spool) -> None:
+        self._spool = spool
+        self._pieces: deque[_Piece] = deque()
+        self._skip = 0
+        """Bytes of the first piece that have been read already."""
+        self.size = 0
+
+    async def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Append `data`, which must not change afterwards."""
+        self._pieces.extend(await self._spool.store(memoryview(data)))
+        self.size += len(data)
+
+    async def read(self, size: int) -> bytes:
+        """Remove and return the first `size` bytes, or all bytes if there are fewer."""
+        wanted: list[_Piece] = []
+        for piece in self._pieces:
+            start = 0 if wanted else self._skip
+            wanted.append(piece[start : start + size])
+            size -= len(wanted[-1])
+            if not size:
+                break
+        data = await self._spool.load(wanted)
+        self._discard(len(data))
+        return data
+
+    async def send(self, size: int, write: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass the first `size` bytes to `write`, in pieces of `Spool.send_bytes`."""
+        left = size
+        while left:
+            count = min(left, self._spool.send_bytes)
+            await write(await self.read(count))
+            left -= count
+
+    def close(self) -> None:
+        """Discard the content."""
+        self._discard(self.size)
+
+    def _discard(self, size: int) -> None:
+        self.size -= size
+        self._skip += size
+        while self._pieces and self._skip >= len(self._pieces[0]):
+            piece = self._pieces.popleft()
+            self._skip -= len(piece)
+            self._spool.free(piece)
+
+
+class _File:
+    """The temporary file, which the first write creates. All methods block."""
+
+    def __init__(self, directory: Path | None) -> None:
+        self._directory = directory
+        self._file: IO[bytes] | None = None
+
+    def write(self, places: list[range], blocks: list[memoryview]) -> None:
+        directory = self._directory or tempfile.gettempdir()
+        if max(place.stop for place in places) > shutil.disk_usage(directory).free:
+            raise OSError(errno.ENOSPC, "half of the free space must remain for the store")
+        if self._file is None:
+            self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115
+        for place, block in zip(places, blocks, strict=True):
+            self._file.seek(place.start)
+            if self._file.write(block) < len(block):
+                raise OSError(errno.ENOSPC, "a block was written only in part")
+
+    def read(self, pieces: list[_Piece]) -> bytes:
+        return b"".join(self._read(each) if isinstance(each, range) else each for each in pieces)
+
+    def delete(self) -> None:
+        file = self._file
+        self._file = None
+        if file is not None:
+            file.close()
+
+    def _read(self, place: range) -> bytes:
+        assert self._file is not None
+        self._file.seek(place.start)
+        data = self._file.read(len(place))
+        if len(data) < len(place):
+            raise OSError(errno.EIO, "a block of the HTTP port's temporary file cannot be read")
+        return data
