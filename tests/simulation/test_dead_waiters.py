@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -192,6 +193,25 @@ def test_due_jobs_start_soon_beside_many_delayed_ones(cluster, monkeypatch, inte
         return await mail.longest_delay_s(8)
 
     assert cluster.call(scenario(cluster.caller.client)) < 2
+
+
+@pytest.mark.long
+def test_only_the_first_idle_worker_lists_many_delayed_jobs_every_second(cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.recipes.aio.queue._FIND_PAUSE_S_PER_JOB", 10)
+
+    async def count_listings(db):
+        mail = Mail(db)
+        for _ in range(4):
+            await mail.add_worker()
+        await mail.put(delay=86_400)
+        await asyncio.sleep(5)
+        with patch.object(mail.queue, "_list", wraps=mail.queue._list) as listing:
+            await asyncio.sleep(20)
+        await mail.put()
+        assert await mail.longest_delay_s(1) < 0.1
+        return listing.call_count
+
+    assert 19 <= cluster.call(count_listings(cluster.caller.client)) <= 20 + 3 * 2
 
 
 def test_a_frozen_cluster_delays_the_cancellation_of_a_new_waiter_only_briefly(
