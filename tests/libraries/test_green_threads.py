@@ -21,6 +21,19 @@ with kvstore.open(sys.argv[1]) as db:
     assert sorted(job.value for job in jobs) == list(range(1, 21))
 """
 
+BACKGROUND_SYNC = """
+from gevent import monkey; monkey.patch_all()
+import sys, threading, time, kvstore
+from kvstore.storage.rocksdb import RocksEngine
+threads, sync = [], RocksEngine.sync_and_mark
+with kvstore.open(sys.argv[1], durability="os") as db:
+    RocksEngine.sync_and_mark = lambda self: threads.append(threading.get_native_id()) or sync(self)
+    db.put("a", 1)
+    while not threads:
+        time.sleep(0.01)
+assert threads[0] != threading.get_native_id()
+"""
+
 TLS = """
 from gevent import monkey; monkey.patch_all()
 import sys, kvstore
@@ -37,6 +50,10 @@ def run(program, argument):
 
 def test_the_embedded_store_works_with_gevent(tmp_path):
     run(EMBEDDED, tmp_path)
+
+
+def test_a_background_sync_does_not_run_on_the_thread_of_the_greenlets(tmp_path):
+    run(BACKGROUND_SYNC, tmp_path)
 
 
 def test_connections_with_tls_work_with_gevent(tmp_path):
