@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MIB: Final = 1024 * 1024
+CALLS_BEYOND_MIN: Final = 10
+"""A percentile with fewer calls beyond it mostly shows chance."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +32,12 @@ class Timing:
     p99_ms: float
     untimed_operations: int = 0
     """Operations before the timed ones, whose CPU time a `Meter` also measures."""
+    keys_per_call: int = 1
+
+    @property
+    def calls(self) -> int:
+        """The number of calls that were timed."""
+        return self.operations // self.keys_per_call
 
 
 @dataclass(frozen=True)
@@ -58,11 +66,22 @@ def percentile(ordered: Sequence[float], percent: float) -> float:
     return ordered[max(0, ceil(len(ordered) * percent / 100) - 1)]
 
 
+def calls_needed(percent: float) -> int:
+    """Return the number of calls from which a percentile may be published.
+
+    >>> calls_needed(50), calls_needed(99), calls_needed(99.9)
+    (20, 1000, 10000)
+    """
+    return round(100 * CALLS_BEYOND_MIN / (100 - percent))
+
+
 def timing_of(latencies_s: list[float], seconds: float, keys_per_call: int = 1) -> Timing:
     """Make a `Timing` from the duration of each call."""
     ordered = sorted(latencies_s)
     p50_ms, p99_ms = (percentile(ordered, percent) * 1_000 for percent in (50, 99))
-    return Timing(len(ordered) * keys_per_call, seconds, p50_ms, p99_ms)
+    return Timing(
+        len(ordered) * keys_per_call, seconds, p50_ms, p99_ms, keys_per_call=keys_per_call
+    )
 
 
 def cpu_s(*pids: int) -> float:

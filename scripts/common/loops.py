@@ -1,7 +1,7 @@
 """Ways to call a store over and over: one call at a time, in tasks, at a fixed rate, or with wrk.
 
 `repeat` and `in_tasks` are *closed loops*: a caller waits for its answer before it calls again, so
-a slow store lowers the rate. `at_rate` and `at_half_of_peak` are *open loops*: each call is due at
+a slow store lowers the rate. `at_half_of_peak` is an *open loop*: each call is due at
 a fixed time, however long the earlier ones take, and its latency counts from that time. In a closed
 loop a pause of the store delays only the calls that are waiting; in an open loop it delays, as in
 reality, everybody who calls during the pause.
@@ -23,7 +23,7 @@ from functools import cache
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from scripts.common.figures import Timing, timing_of
+from scripts.common.figures import Timing, calls_needed, timing_of
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -70,34 +70,33 @@ def repeat(call: Callable[[], object], seconds: float, keys_per_call: int = 1) -
     return timing_of(latencies_s, now - begun, keys_per_call)
 
 
+def repeat_async(call: Call, seconds: float, keys_per_call: int = 1) -> Timing:
+    """Like `repeat`, for a connected client that has no blocking interface."""
+    return _run(_closed(call, seconds, tasks=1, keys_per_call=keys_per_call), seconds)
+
+
 def in_tasks(opened: CallContext, seconds: float, tasks: int = TASKS) -> Timing:
     """Call from many tasks that share one client. Each task makes one call at a time."""
 
     async def run() -> Timing:
         async with opened as call:
-            return await _closed(call, seconds, tasks)
+            await _connect(call, tasks)
+            return replace(await _closed(call, seconds, tasks), untimed_operations=tasks)
 
     return _run(run(), seconds)
 
 
 def at_half_of_peak(opened: CallContext, seconds: float) -> Timing:
-    """Measure the highest rate with a closed loop, then the latency at half of this rate."""
+    """Measure the highest rate with a closed loop, then the latency at half of this rate.
 
-    async def run() -> Timing:
-        async with opened as call:
-            peak = await _closed(call, seconds * PEAK_SHARE, TASKS)
-            return await _open(call, peak.operations / peak.seconds / 2, seconds)
-
-    return _run(run(), seconds)
-
-
-def at_rate(opened: CallContext, per_second: float, seconds: float) -> Timing:
-    """Make calls at a fixed rate."""
+    The phase takes longer than ``seconds`` if the 99th percentile needs more calls.
+    """
 
     async def run() -> Timing:
         async with opened as call:
             await _connect(call, TASKS)
-            return await _open(call, per_second, seconds)
+            peak = await _closed(call, seconds * PEAK_SHARE, TASKS)
+            return await _open(call, peak.operations / peak.seconds / 2, seconds)
 
     return _run(run(), seconds)
 
@@ -136,7 +135,7 @@ async def _connect(call: Call, tasks: int) -> None:
     await asyncio.gather(*(call() for _ in range(tasks)))
 
 
-async def _closed(call: Call, seconds: float, tasks: int) -> Timing:
+async def _closed(call: Call, seconds: float, tasks: int, keys_per_call: int = 1) -> Timing:
     latencies_s: list[float] = []
     clock = time.perf_counter
 
@@ -148,17 +147,17 @@ async def _closed(call: Call, seconds: float, tasks: int) -> Timing:
             now = clock()
             latencies_s.append(now - before)
 
-    await _connect(call, tasks)
     begun = clock()
     await asyncio.gather(*(work(begun + seconds) for _ in range(tasks)))
-    return replace(timing_of(latencies_s, clock() - begun), untimed_operations=tasks)
+    return timing_of(latencies_s, clock() - begun, keys_per_call)
 
 
 async def _open(call: Call, per_second: float, seconds: float) -> Timing:
     latencies_s: list[float] = []
     clock = time.perf_counter
     begun = clock()
-    due_times = iter([begun + n / per_second for n in range(max(1, int(seconds * per_second)))])
+    calls = max(int(seconds * per_second), calls_needed(99))
+    due_times = iter([begun + n / per_second for n in range(calls)])
 
     async def work() -> None:
         for due in due_times:

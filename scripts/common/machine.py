@@ -64,9 +64,9 @@ class Machine:
             f"{self.load_average:.2f} before",
             f"software     {release()}, Python {self.python}, {self.kernel}",
             f"data on      {self.file_system}",
-            f"raw append   {append.p50_ms:.3f} ms p50, {append.p99_ms:.3f} ms p99 "
+            f"raw append   {append.p50_ms:.3f} ms p50 "
             f"({len(APPEND)} bytes with fsync, {APPENDS} times)",
-            f"raw TCP      {trip.p50_ms:.3f} ms p50, {trip.p99_ms:.3f} ms p99 "
+            f"raw TCP      {trip.p50_ms:.3f} ms p50 "
             f"({len(MESSAGE)} bytes there and back over loopback, uvloop)",
             f"raw disk     {self.disk_mib_per_s:,.0f} MiB/s "
             f"({STREAM_BYTES / MIB:.0f} MiB written, then one fsync)",

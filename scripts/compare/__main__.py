@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from scripts.common.figures import calls_needed
 from scripts.common.loops import WRK_MISSING
 from scripts.common.machine import examine
 from scripts.common.runner import dir_option, measuring
@@ -28,6 +29,7 @@ from scripts.compare.cases import CASES, TABLES
 from scripts.compare.etcd import Etcd
 from scripts.compare.faults import measure_faults
 from scripts.compare.large import measure
+from scripts.compare.latency import PERCENTS, measure_latency
 from scripts.compare.memcached import Memcached
 from scripts.compare.mongodb import MongoDB
 from scripts.compare.postgres import Postgres
@@ -60,7 +62,7 @@ BULK_STORES: Final[dict[str, Callable[[Path], BulkStore]]] = {
     "ringkv": RingKV,
     "redis": RedisCluster,
 }
-PARTS: Final = ("main", "ycsb", "sizes", "bulk", "large", "faults")
+PARTS: Final = ("main", "ycsb", "sizes", "latency", "bulk", "large", "faults")
 LARGE_MIB: Final = 1_024
 PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
 """The tables of ycsb and sizes have only rates, which need less time than CPU times and a P99."""
@@ -80,7 +82,8 @@ PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
     type=click.Choice(PARTS),
     multiple=True,
     help="Run only this part; repeatable. main: 100-byte values; ycsb: YCSB A to F; "
-    "sizes: other sizes, and keys of different popularity; bulk: very many keys; "
+    "sizes: other sizes, and keys of different popularity; latency: percentiles of single calls; "
+    "bulk: very many keys; "
     "large: a value of 1 GiB; "
     "faults: a server that dies, freezes or has a slow disk.",
 )
@@ -114,6 +117,20 @@ PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
     help="Number of keys for the part bulk.",
 )
 @click.option(
+    "--latency-keys",
+    type=click.IntRange(1_000, 1_000_000),
+    default=100_000,
+    show_default=True,
+    help="Number of keys for the part latency.",
+)
+@click.option(
+    "--latency-calls",
+    type=click.IntRange(1),
+    default=calls_needed(max(PERCENTS)),
+    show_default=True,
+    help="Number of gets, and of puts, on each store in the part latency.",
+)
+@click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     default=PAGES,
@@ -140,6 +157,8 @@ def compare(
     store_names: tuple[str, ...],
     keys: int,
     bulk_keys: int,
+    latency_keys: int,
+    latency_calls: int,
     out: Path,
     fault_runs: int | None,
     keep: bool,
@@ -162,6 +181,8 @@ def compare(
         for part, of_table in TABLES.items():
             if its_cases := [case for case in of_table if case in cases]:
                 run.part(part, partial(run.table, part, its_cases, keys, rounds))
+        if "latency" in chosen:
+            run.part("latency", partial(run.latency, latency_keys, latency_calls))
         if "bulk" in chosen:
             run.part("bulk", partial(run.bulk, bulk_keys))
         if "large" in chosen:
@@ -240,12 +261,15 @@ class Run:
         found.settings[name] = f"{rounds} rounds, {seconds:g} s per phase, {keys:,} keys"
         found.samples = [one for one in found.samples if CASES[one.case] not in TABLES[name]]
         with ExitStack() as folders:
-            stores = [
-                STORES[store](folders.enter_context(new_folder(self.directory)))
-                for store in self.stores
-            ]
             table = Rounds(cases, keys=keys, rounds=rounds, seconds=seconds, errors=errors)
-            found.samples += table.run(stores, say)
+            found.samples += table.run(self._new_stores(folders), say)
+
+    def latency(self, keys: int, calls: int, errors: list[str]) -> None:
+        """Measure the percentiles of single calls."""
+        self.found.settings["latency"] = f"{calls:,} calls of each kind, {keys:,} keys"
+        self.found.latency.clear()
+        with ExitStack() as folders:
+            self.found.latency += measure_latency(self._new_stores(folders), keys, calls, errors)
 
     def bulk(self, keys: int, errors: list[str]) -> None:
         """Measure very many keys."""
@@ -269,6 +293,12 @@ class Run:
         """Measure the faults, which have a page of their own."""
         errors = self.found.errors["faults"] = []
         self._write(FAULTS, measure_faults(self.directory, self.found.machine, runs, errors, say))
+
+    def _new_stores(self, folders: ExitStack) -> list[Store]:
+        return [
+            STORES[store](folders.enter_context(new_folder(self.directory)))
+            for store in self.stores
+        ]
 
     def _draw(self) -> list[str]:
         files = []

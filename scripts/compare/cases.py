@@ -25,16 +25,13 @@ ZIPF_EXPONENT: Final = 0.99
 """The same as in YCSB. With 100,000 keys, the most popular one gets 8 % of all calls."""
 ZIPF_DRAWS: Final = 100_000
 STORED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The most bytes of values to store. Otherwise, storing large values would take an hour."""
+"""The most bytes of larger values to store. Otherwise, storing them would take an hour."""
 STORED_KEYS_MIN: Final = 200
 PAGE_KEYS: Final = 100
 PAGE_DISTANCE_KEYS: Final = 2 * PAGE_KEYS
 """Pages begin this far apart, because the nodes of ringkv read beyond the end of a page."""
 YCSB_TASKS: Final = 32
 YCSB_VALUE_BYTES: Final = 1_000
-PUTS_A_SECOND: Final = 200
-GETS_A_SECOND: Final = 500
-"""Calls at a rate that is far below the highest rate of each store, except MongoDB's."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +52,7 @@ class Case:
     @property
     def by_p99(self) -> bool:
         """Whether the stores are compared by their P99 instead of their rate."""
-        return self.operation.endswith(("-half-peak", "-a-second"))
+        return self.operation.endswith("-half-peak")
 
     @property
     def needs_wrk(self) -> bool:
@@ -85,8 +82,6 @@ MAIN: Final = [
         "http-get",
         "put-half-peak",
         "get-half-peak",
-        f"put-{PUTS_A_SECOND}-a-second",
-        f"get-{GETS_A_SECOND}-a-second",
     )
 ] + [
     Case(SORTED_PAGE, SORTED_PAGE, first_visits=True),
@@ -127,7 +122,8 @@ ONE_SLOT_CASES: Final = frozenset(
 def make_load(case: Case, keys: int) -> Load:
     """Make the keys and the value of a case. Equal arguments give equal results."""
     rng = random.Random(SEED)
-    count = max(STORED_KEYS_MIN, min(keys, STORED_BYTES_MAX // case.value_bytes))
+    keys_max = keys if case.value_bytes == 100 else STORED_BYTES_MAX // case.value_bytes
+    count = max(STORED_KEYS_MIN, min(keys, keys_max))
     prefix = "bench" if case.value_bytes == 100 else f"bench{case.value_bytes}"
     if case.has_tag:
         prefix = f"{{{prefix}}}"

@@ -23,14 +23,13 @@ from scripts.common.loops import (
     TASKS,
     WRK_KEYS_MAX,
     at_half_of_peak,
-    at_rate,
     in_tasks,
     repeat,
     run_wrk,
 )
 from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
-from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, any_page
+from scripts.compare.cases import PAGE_KEYS, any_page
 from scripts.compare.processes import Processes
 from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
 from scripts.compare.transfers import ACCOUNT_PREFIX, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
@@ -197,12 +196,6 @@ class Etcd:
                     f"get{tasks}": lambda load, s: in_tasks(self._opened_get(load), s),
                     "put-half-peak": lambda load, s: at_half_of_peak(self._opened_put(load), s),
                     "get-half-peak": lambda load, s: at_half_of_peak(self._opened_get(load), s),
-                    f"put-{PUTS_A_SECOND}-a-second": lambda load, s: at_rate(
-                        self._opened_put(load), PUTS_A_SECOND, s
-                    ),
-                    f"get-{GETS_A_SECOND}-a-second": lambda load, s: at_rate(
-                        self._opened_get(load), GETS_A_SECOND, s
-                    ),
                     "transfer": lambda _, s: repeat(lambda: transfer(self._kv), s),
                     f"transfer-{TRANSFER_TASKS}-tasks": lambda _, s: in_tasks(
                         self._calling(async_transfer), s, TRANSFER_TASKS

@@ -27,9 +27,7 @@ from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
 from scripts.compare.cases import (
     CASES,
-    GETS_A_SECOND,
     PAGE_KEYS,
-    PUTS_A_SECOND,
     SORTED_PAGE,
     any_page,
 )
@@ -138,9 +136,7 @@ class Clients:
             "get": blocking_phase(lambda load: _get(self._blocking[concern], load)),
             f"get_many-{BATCH_KEYS}": blocking_phase(get_many, BATCH_KEYS),
             SORTED_PAGE: blocking_phase(sorted_page, PAGE_KEYS),
-            **concurrent_phases(
-                "get", lambda load: _get(self._shared[concern], load), GETS_A_SECOND
-            ),
+            **concurrent_phases("get", lambda load: _get(self._shared[concern], load)),
             **ycsb.phases(
                 blocking=lambda: _ycsb_calls(self._blocking[concern]),
                 connect=lambda: nullcontext(_ycsb_calls(self._shared[concern])),
@@ -164,9 +160,7 @@ class Clients:
             f"booking-{BOOKING_TASKS}-tasks": tasks_phase(
                 lambda _: self._async_transact(_async_book, *any_seat()), BOOKING_TASKS
             ),
-            **concurrent_phases(
-                "put", lambda load: _put(self._shared[MAJORITY], load), PUTS_A_SECOND
-            ),
+            **concurrent_phases("put", lambda load: _put(self._shared[MAJORITY], load)),
         }
 
     def _transact(self, function: Callable[..., Any], *arguments: object) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from scripts.compare.ratios import OURS, OURS_ONE_SLOT, spread
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT, latencies_ms, spread
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -67,7 +67,7 @@ def draw(samples: Sequence[Sample], cases: Sequence[Case], out: Path, stem: str)
         axes.set_xlabel(
             "operations (keys) per second: median of the rounds, with a line from least to most"
             if drawer is points
-            else "ms: from p50 to p99 (medians of the rounds)"
+            else "ms: p50, with a bar to p99 if there are enough calls (medians of the rounds)"
         )
         file = f"{stem}-{title}.svg"
         figure.savefig(out / file, metadata={"Date": None})
@@ -88,7 +88,10 @@ def points(axes: Any, middle: float, height: float, colour: str, samples: list[S
 
 
 def spans(axes: Any, middle: float, height: float, colour: str, samples: list[Sample]) -> None:
-    """Draw a bar from the median to the 99th percentile."""
-    p50_ms = spread(sample.p50_ms for sample in samples).median
-    p99_ms = spread(sample.p99_ms for sample in samples).median
-    axes.barh(middle, p99_ms - p50_ms, height * 0.7, left=p50_ms, color=colour)
+    """Draw a point at the median, and a bar up to the 99th percentile, if these are known."""
+    p50_ms, p99_ms = latencies_ms(samples)
+    if p50_ms is None:
+        return
+    axes.plot(p50_ms, middle, "o", color=colour, markersize=4)
+    if p99_ms is not None:
+        axes.barh(middle, p99_ms - p50_ms, height * 0.7, left=p50_ms, color=colour)

@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import random
 from contextlib import nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.operations import above_prefix
-from scripts.common.loops import TASKS
+from scripts.common.loops import TASKS, repeat_async
 from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
-from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, any_page
+from scripts.compare.cases import PAGE_KEYS, any_page
 from scripts.compare.tasks import concurrent_phases, tasks_phase
 from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 from scripts.speed.phases import COUNTER
@@ -118,8 +117,8 @@ class Tables:
             f"transfer-{TRANSFER_TASKS}-tasks": tasks_phase(self._transfer, TRANSFER_TASKS),
             "booking": _one_caller(self._book),
             f"booking-{BOOKING_TASKS}-tasks": tasks_phase(self._book, BOOKING_TASKS),
-            **concurrent_phases("put", self._put, PUTS_A_SECOND),
-            **concurrent_phases("get", self._get, GETS_A_SECOND),
+            **concurrent_phases("put", self._put),
+            **concurrent_phases("get", self._get),
             **ycsb.phases(blocking=None, connect=lambda: nullcontext(calls)),
         }
 
@@ -169,11 +168,6 @@ async def _book(flight: str, seat: str, connection: Any) -> None:
 
 def _one_caller(call: LoadCall, keys_per_call: int = 1) -> Phase:
     def phase(load: Load, seconds: float) -> Timing:
-        timing = tasks_phase(call, tasks=1)(load, seconds)
-        return replace(
-            timing,
-            operations=timing.operations * keys_per_call,
-            untimed_operations=timing.untimed_operations * keys_per_call,
-        )
+        return repeat_async(partial(call, load), seconds, keys_per_call)
 
     return phase

@@ -11,9 +11,12 @@ from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
+from scripts.common.figures import calls_needed
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from scripts.common.figures import Timing
     from scripts.compare.rounds import Sample
 
 OURS: Final = "ringkv"
@@ -39,6 +42,15 @@ def spread(values: Iterable[float]) -> Spread:
     ordered = sorted(values)
     assert ordered
     return Spread(median(ordered), ordered[0], ordered[-1])
+
+
+def latencies_ms(samples: Sequence[Sample | Timing]) -> tuple[float | None, float | None]:
+    """Return the median P50 and P99 of the rounds; None where a round has too few calls."""
+    calls = min(sample.calls for sample in samples)
+    return (
+        median(sample.p50_ms for sample in samples) if calls >= calls_needed(50) else None,
+        median(sample.p99_ms for sample in samples) if calls >= calls_needed(99) else None,
+    )
 
 
 def ratio(ours: Sequence[Sample], theirs: Sequence[Sample], *, by_p99: bool) -> Spread | None:

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.loops import TASKS, PhaseFailed, repeat, run_async
 from scripts.compare import ycsb
-from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
 from scripts.compare.store import Entrant
 from scripts.compare.tasks import blocking_phase, concurrent_phases, tasks_phase
 from scripts.speed.phases import COUNTER
@@ -96,9 +95,7 @@ class Clients:
                     f"incr-one-key-{TASKS}-tasks": tasks_phase(
                         lambda _: self._shared.incr(COUNTER)
                     ),
-                    **concurrent_phases(
-                        "get", lambda load: self._shared.get(_key(load)), GETS_A_SECOND
-                    ),
+                    **concurrent_phases("get", lambda load: self._shared.get(_key(load))),
                     **self._phases_with_puts(
                         lambda key, value: self._blocking.set(key, value),
                         lambda key, value: self._shared.set(key, value),
@@ -133,9 +130,7 @@ class Clients:
     ) -> dict[str, Phase]:
         return {
             "put": blocking_phase(lambda load: put(_key(load), load.value)),
-            **concurrent_phases(
-                "put", lambda load: put_async(_key(load), load.value), PUTS_A_SECOND
-            ),
+            **concurrent_phases("put", lambda load: put_async(_key(load), load.value)),
             **ycsb.phases(
                 blocking=lambda: ycsb.Calls(self._blocking.get, put),
                 connect=lambda: nullcontext(ycsb.Calls(self._shared.get, put_async)),

@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Final
 
 from scripts.common.page import table
 from scripts.compare.cases import TABLES
-from scripts.compare.ratios import OURS, OURS_ONE_SLOT, ratio, ratio_text, spread
+from scripts.compare.latency import PERCENTS
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT, latencies_ms, ratio, ratio_text, spread
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from scripts.compare.bulk import BulkRow
     from scripts.compare.cases import Case
+    from scripts.compare.latency import LatencyRow
     from scripts.compare.results import Comparison
     from scripts.compare.rounds import Sample
 
@@ -29,6 +31,7 @@ random order, with the same keys, values and number of clients. Each phase first
 compactions and other background work. A figure is the median of the rounds, with the range in
 brackets. A ratio compares figures of the same round, and says *level* if its range includes 1.
 The last two tables, on very many keys and one large value, have a single run of each store.
+A percentile is shown only if at least ten calls lie beyond it, in each round.
 
 *ringkv* has the default of 256 slots (shards). *ringkv-one-slot* has
 [one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL, MongoDB and etcd.
@@ -51,8 +54,11 @@ how many times better ringkv is.
   also read them before.
 - In *one-tag*, the keys share a tag, so ringkv has them in one slot.
 - *http* uses wrk with 32 connections.
-- *half-peak* loads each store with half of its own highest rate, and *a-second* gives all stores
-  the same rate. For these two, the ratio compares the p99 latency.
+- *half-peak* loads each store with half of its own highest rate. The ratio compares the p99.
+"""
+LATENCY_LEGEND: Final = """\
+One caller sends single calls to all stores in random order, so that pauses of the machine affect
+them alike. Times are in ms. The brackets say how many times faster ringkv is.
 """
 YCSB_LEGEND: Final = """\
 Rates are operations a second. A few keys get most calls, and the data fits into memory. Unlike
@@ -107,6 +113,8 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
         cases = [case for case in TABLES[name] if case.name in measured]
         if by_case := {case: by_entrant(case, comparison.samples) for case in cases}:
             parts += [f"## {title}\n", legend, tables(by_case), idle_cost(by_case)]
+    if comparison.latency:
+        parts += ["## Tail latency\n", LATENCY_LEGEND, latency_table(comparison.latency)]
     if comparison.bulk:
         parts += ["## Very many keys\n", BULK_LEGEND, bulk_table(comparison.bulk)]
     if comparison.large:
@@ -159,14 +167,14 @@ def row(case: Case, name: str, groups: dict[str, list[Sample]]) -> list[str]:
     samples = groups[name]
     figures = [
         spread(getattr(sample, figure) for sample in samples).median
-        for figure in ("p50_ms", "p99_ms", "servers_cpu_us", "client_cpu_us")
+        for figure in ("servers_cpu_us", "client_cpu_us")
     ]
     return [
         case.name,
         name,
         rate_cell(samples),
-        *(f"{ms:.2f}" for ms in figures[:2]),
-        *("" if case.by_p99 else microseconds(us) for us in figures[2:]),
+        *map(milliseconds, latencies_ms(samples)),
+        *("" if case.by_p99 else microseconds(us) for us in figures),
         *(ratio_cell(case, ours, name, groups) for ours in (OURS, OURS_ONE_SLOT)),
     ]
 
@@ -211,6 +219,25 @@ def microseconds(us: float) -> str:
     return f"{us:,.0f}" if us >= 100 else f"{us:.1f}"
 
 
+def milliseconds(ms: float | None) -> str:
+    """Format a percentile, which is None if there were too few calls."""
+    return "-" if ms is None else f"{ms:.2f}"
+
+
+def latency_table(found: Sequence[LatencyRow]) -> str:
+    """Format the percentiles of single calls, with their ratios to those of ringkv."""
+    ours = {one.operation: one for one in found if one.entrant == OURS}
+    lines = []
+    for one in sorted(found, key=lambda one: one.operation):
+        our = ours.get(one.operation, one)
+        cells = [
+            milliseconds(ms) + (f" ({ms / our_ms:.2f})" if ms and our_ms and our is not one else "")
+            for ms, our_ms in zip(one.percentiles_ms, our.percentiles_ms, strict=True)
+        ]
+        lines.append([one.operation, one.entrant, *cells])
+    return table(["call", "store", *(f"p{percent}" for percent in PERCENTS)], lines)
+
+
 def bulk_table(found: Sequence[BulkRow]) -> str:
     """Format the figures of the import, memory, restart, reads and scan."""
     lines = []
@@ -228,8 +255,8 @@ def bulk_table(found: Sequence[BulkRow]) -> str:
                 f"{one.keys / one.load_s:,.0f}{load}",
                 f"{one.rss_mib:.0f}",
                 f"{one.restart_s:.1f}",
-                f"{one.get_few.p50_ms:.2f} / {one.get_few.p99_ms:.2f}",
-                f"{one.get_all.p50_ms:.2f} / {one.get_all.p99_ms:.2f}",
+                " / ".join(map(milliseconds, latencies_ms([one.get_few]))),
+                " / ".join(map(milliseconds, latencies_ms([one.get_all]))),
                 f"{one.scan_s:.1f}",
                 f"{one.keys / one.scan_s:,.0f}{scan}",
             ]

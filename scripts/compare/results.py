@@ -10,6 +10,7 @@ import msgspec
 
 from scripts.common.machine import Machine, measured_with
 from scripts.compare.bulk import BulkRow  # noqa: TC001 (msgspec reads the annotations)
+from scripts.compare.latency import LatencyRow  # noqa: TC001
 from scripts.compare.rounds import Sample  # noqa: TC001
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ class Comparison:
     settings: dict[str, str] = field(default_factory=dict)
     """How each table was measured."""
     samples: list[Sample] = field(default_factory=list)
+    latency: list[LatencyRow] = field(default_factory=list)
     bulk: list[BulkRow] = field(default_factory=list)
     large: list[str] = field(default_factory=list)
     """The section on large values, line by line."""

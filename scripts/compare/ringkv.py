@@ -13,16 +13,14 @@ import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
 from scripts.common.figures import timing_of
-from scripts.common.loops import TASKS, at_half_of_peak, at_rate, repeat
+from scripts.common.loops import TASKS, at_half_of_peak, repeat
 from scripts.common.machine import release
 from scripts.common.secure_cluster import start
 from scripts.compare import bookings, transfers, ycsb
 from scripts.compare.bulk import timed
 from scripts.compare.cases import (
-    GETS_A_SECOND,
     ONE_SLOT_CASES,
     PAGE_KEYS,
-    PUTS_A_SECOND,
     SORTED_PAGE,
     prefix_of,
 )
@@ -106,12 +104,6 @@ class RingKV:
             f"incr-one-key-{TASKS}-tasks": partial(tasks_incr, TASKS),
             "put-half-peak": lambda target, s: at_half_of_peak(calling(one_put, target), s),
             "get-half-peak": lambda target, s: at_half_of_peak(calling(one_get, target), s),
-            f"put-{PUTS_A_SECOND}-a-second": lambda target, s: at_rate(
-                calling(one_put, target), PUTS_A_SECOND, s
-            ),
-            f"get-{GETS_A_SECOND}-a-second": lambda target, s: at_rate(
-                calling(one_get, target), GETS_A_SECOND, s
-            ),
         }
         return [
             Entrant(

@@ -51,6 +51,7 @@ class Sample:
     client_cpu_us: float
     others_cpus: float
     """How many CPUs the servers of the other stores used meanwhile."""
+    calls: int
 
 
 @contextmanager
@@ -145,7 +146,8 @@ class Rounds:
         others = [other for other in self._running if other is not store]
         others_before_s, begun = servers_cpu_s(others), time.monotonic()
         meter = Meter(store.pids)
-        row = meter.row(case.name, phase(load, self._seconds))
+        timing = phase(load, self._seconds)
+        row = meter.row(case.name, timing)
         others_s = max(0.0, servers_cpu_s(others) - others_before_s)  # a server may have died
         others_cpus = others_s / (time.monotonic() - begun)
         if case.operation.startswith("transfer"):
@@ -161,4 +163,5 @@ class Rounds:
             servers_cpu_us=sum(row.nodes_cpu_us),
             client_cpu_us=row.client_cpu_us,
             others_cpus=others_cpus,
+            calls=timing.calls,
         )

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from scripts.common.loops import TASKS, at_half_of_peak, at_rate, in_tasks, repeat
+from scripts.common.loops import TASKS, at_half_of_peak, in_tasks, repeat
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -26,12 +26,9 @@ def tasks_phase(call: LoadCall, tasks: int = TASKS) -> Phase:
     return lambda load, seconds: in_tasks(nullcontext(partial(call, load)), seconds, tasks)
 
 
-def concurrent_phases(name: str, call: LoadCall, per_second: int) -> dict[str, Phase]:
-    """Make the phases of a call at its highest rate, at half of that, and at a fixed rate."""
+def concurrent_phases(name: str, call: LoadCall) -> dict[str, Phase]:
+    """Make the phases of a call at its highest rate, and at half of that."""
     return {
         f"{name}-{TASKS}-tasks": tasks_phase(call),
         f"{name}-half-peak": lambda load, s: at_half_of_peak(nullcontext(partial(call, load)), s),
-        f"{name}-{per_second}-a-second": lambda load, s: at_rate(
-            nullcontext(partial(call, load)), per_second, s
-        ),
     }

@@ -8,18 +8,19 @@ import re
 import subprocess
 from collections import Counter
 from contextlib import nullcontext
-from itertools import pairwise
+from dataclasses import replace
+from itertools import count, pairwise
 from pathlib import Path
 from threading import Event
 
 import pytest
 from click.testing import CliRunner
 
-from scripts.common.figures import Meter, Timing
-from scripts.common.loops import PhaseFailed, at_rate, in_tasks, run_async
+from scripts.common.figures import Meter, Timing, timing_of
+from scripts.common.loops import PhaseFailed, at_half_of_peak, in_tasks, run_async
 from scripts.common.machine import Machine
 from scripts.common.page import with_markdown
-from scripts.compare import faults, ycsb
+from scripts.compare import faults, latency, ycsb
 from scripts.compare.__main__ import STORES, choose_cases, compare, installed_stores
 from scripts.compare.bulk import BulkRow
 from scripts.compare.cases import CASES, MAIN, SIZES, YCSB, loads_of_round, loads_to_fill, make_load
@@ -51,7 +52,9 @@ MACHINE = Machine(
 
 
 def sample(entrant: str, number: int, per_second: float, p99_ms: float, case: str) -> Sample:
-    return Sample(case, entrant, number, per_second, 1.0, p99_ms, 100.0, 10.0, others_cpus=0.07)
+    return Sample(
+        case, entrant, number, per_second, 1.0, p99_ms, 100.0, 10.0, others_cpus=0.07, calls=1_000
+    )
 
 
 def test_ratios_compare_figures_of_the_same_round() -> None:
@@ -483,12 +486,31 @@ def test_cpu_time_is_divided_by_the_untimed_calls_too(monkeypatch) -> None:
     assert (row.operations, row.client_cpu_us) == (1, 1e6)
 
 
-def test_latency_at_a_fixed_rate_leaves_out_connecting(monkeypatch) -> None:
-    now_s = 0.0
-    monkeypatch.setattr("time.perf_counter", lambda: now_s)
+def test_half_of_the_peak_makes_enough_calls_for_its_p99(monkeypatch) -> None:
+    monkeypatch.setattr("time.perf_counter", count().__next__)
+    sleep = asyncio.sleep
+    monkeypatch.setattr("asyncio.sleep", lambda _: sleep(0))
+    assert at_half_of_peak(nullcontext(lambda: sleep(0)), seconds=0).calls == 1_000
 
-    async def call():
-        nonlocal now_s
-        now_s = 1.0  # only the first call takes time
 
-    assert at_rate(nullcontext(call), per_second=1, seconds=1).p99_ms == 0
+@pytest.mark.parametrize(
+    ("calls", "cells"), [(19, "- | -"), (999, "1.00 | -"), (1_000, "1.00 | 7.00")]
+)
+def test_a_percentile_needs_ten_calls_beyond_it_in_each_round(calls, cells) -> None:
+    enough = sample("etcd", 0, 5, 7.0, "put_many-100")
+    batches = timing_of([1.0] * calls, seconds=1, keys_per_call=100)
+    samples = [enough, replace(enough, round=1, calls=batches.calls)]
+    assert f"(5 to 5) | {cells} |" in page(Comparison(MACHINE, samples=samples), [])
+
+
+def test_single_calls_alternate_between_the_stores(monkeypatch) -> None:
+    monkeypatch.setattr(latency, "PAUSE_S", 0)
+    monkeypatch.setattr(latency, "WAITING_S_MAX", 0)
+    log, errors = [], []
+    stores = [Stand("ringkv", log), Stand("etcd", log), Stand("absent", log, ["start"])]
+    rows = latency.measure_latency(stores, keys=1_000, calls=1_000, errors=errors)
+    assert sum(a != b for (_, a), (_, b) in pairwise(log)) > len(log) / 2
+    assert [what for what, _ in log[-3:]] == ["stop"] * 3
+    assert errors == ["absent, not started: OSError('start')"]
+    text = page(Comparison(MACHINE, latency=rows), [])
+    assert "| get | etcd | 0.10 (1.00) | 0.10 (1.00) | - |" in text
