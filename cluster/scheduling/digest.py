@@ -39,7 +39,14 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.store import Store
 
 RANGE_BYTES = 65_536
-"""Size at which a compared key range ends: half a millisecond of work on each replica."""
+LOG_BYTES_PER_RECORD = 128
+"""The size at which any range ends, and the bytes of key log that count as one record of a limit.
+
+Neither may change: each member finds the end of a key-log range by itself, so healthy copies of two
+releases would differ.
+"""
+
+NO_LIMIT = 0
 
 LOG_RANGE = b"\xff" * (KEY_BYTES_MAX + 1)
 """Prefix of the bounds of key-log ranges. It sorts after every key."""
@@ -76,20 +83,24 @@ class Range(NamedTuple):
     own: RangeDigest
 
 
-def next_range(slot: Slot, begin: bytes, ctx: Context) -> Range:
+def next_range(slot: Slot, begin: bytes, limit: int, ctx: Context) -> Range:
     """Choose and hash the range that starts at ``begin``, which is a key or a `log_range`.
+
+    The range ends after ``limit`` records, if that is less than `RANGE_BYTES`.
 
     Raises:
         Damage: the range cannot be read.
     """
     if begin.startswith(LOG_RANGE):
-        entries = _log_entries_of_range(slot, begin, ctx.store)
+        entries = _log_entries_of_range(slot, begin, limit, ctx.store)
         end = log_range(slot, entries[-1][0]) if entries else b""
         size = sum([len(entry) for _, entry in entries])
-        return Range(len(entries), end, size, examine(slot, begin, end, len(entries), ctx))
-    found = ctx.store.scan(slot.prefix, begin, RANGE_BYTES, RANGE_BYTES, hidden=True)
+        own = _hash_entries(entries) if slot.long_begin else _hash_records(slot, [], end, ctx)
+        return Range(len(entries), end, size, own)
+    rows_max = limit or RANGE_BYTES
+    found = ctx.store.scan(slot.prefix, begin, rows_max, RANGE_BYTES, hidden=True)
     size = scanned_bytes(slot.prefix, found)
-    end = found[-1][0] + b"\0" if size >= RANGE_BYTES else b""
+    end = found[-1][0] + b"\0" if size >= RANGE_BYTES or len(found) == rows_max else b""
     return Range(len(found), end, size, _hash_records(slot, found, end, ctx))
 
 
@@ -107,26 +118,34 @@ def log_range(slot: Slot, above: int) -> bytes:
     return b"" if is_recent(slot, above) else LOG_RANGE + above.to_bytes(8, "big")
 
 
-def _log_entries_of_range(slot: Slot, begin: bytes, store: Store) -> list[tuple[int, bytes]]:
+def _log_entries_of_range(
+    slot: Slot, begin: bytes, limit: int, store: Store
+) -> list[tuple[int, bytes]]:
     above = max(int.from_bytes(begin[-8:], "big"), slot.log_begin - 1)
-    return store.log_entries(slot.prefix, above, RANGE_BYTES)
+    size = min(limit * LOG_BYTES_PER_RECORD, RANGE_BYTES) if limit else RANGE_BYTES
+    return store.log_entries(slot.prefix, above, size)
 
 
 def _joined(entries: list[tuple[int, bytes]]) -> bytes:
     return b"".join([at.to_bytes(8, "big") + entry for at, entry in entries])
 
 
-def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> RangeDigest:
+def _hash_entries(entries: list[tuple[int, bytes]]) -> RangeDigest:
+    return RangeDigest(blake2b(_joined(entries), digest_size=_DIGEST_BYTES).digest(), "")
+
+
+def examine(
+    slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context, limit: int = NO_LIMIT
+) -> RangeDigest:
     """Hash a slot's records in ``[begin, end)``, for comparison with the other replicas.
 
     ``rows`` is the number of records that the primary has in the range; at most one more is read.
-    If ``begin`` is a pseudo-key from `log_range`, log entries are hashed instead of records. If the
-    data is damaged, the result describes the damage and has no hash.
+    If ``begin`` is a pseudo-key from `log_range`, log entries are hashed instead of records, up to
+    `Compare.limit`. If the data is damaged, the result describes the damage and has no hash.
     """
     try:
         if begin.startswith(LOG_RANGE) and slot.long_begin:
-            entries = _joined(_log_entries_of_range(slot, begin, ctx.store))
-            return RangeDigest(blake2b(entries, digest_size=_DIGEST_BYTES).digest(), "")
+            return _hash_entries(_log_entries_of_range(slot, begin, limit, ctx.store))
         found = ctx.store.scan(slot.prefix, begin, rows + 1, hidden=True)
     except Damage as damage:
         return RangeDigest(b"", str(damage))

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.scheduling.digest import RANGE_BYTES
+from kvstore.cluster.scheduling.steps import WHOLE_STEP_MS
 from kvstore.node.views.key_count import SAMPLE_SLOTS, KeyCount
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
@@ -48,7 +49,11 @@ class CountedSlots:
     def tick(self, times: int = 40) -> None:
         for _ in range(times):
             self.now_ms += 250
-            self.count.tick(is_idle=True)
+            self.step(is_idle=True)
+
+    def step(self, *, is_idle):
+        self.count.tick(is_idle=is_idle)
+        self.count.step(WHOLE_STEP_MS)
 
     def estimate(self) -> tuple[int, bool]:
         return self.count.estimate(WRONG)
@@ -110,12 +115,12 @@ def test_new_keys_are_counted(counted: CountedSlots) -> None:
 
 def test_a_busy_node_counts_only_while_somebody_asks_for_the_number(counted: CountedSlots) -> None:
     counted.now_ms += 250
-    counted.count.tick(is_idle=False)
+    counted.step(is_idle=False)
     assert not any(count.keys for count in counted.count._counts)
     assert counted.estimate() == (SLOTS * KEYS, False)
     for _ in range(40):
         counted.now_ms += 250
-        counted.count.tick(is_idle=False)
+        counted.step(is_idle=False)
     assert counted.estimate() == (SLOTS * KEYS, True)
 
 
@@ -158,7 +163,7 @@ def test_a_large_slot_is_counted_in_stretches(counted: CountedSlots) -> None:
 def count_until_done(counted: CountedSlots) -> None:
     while counted.count.is_behind:
         counted.now_ms += 50
-        counted.count.tick(is_idle=True)
+        counted.step(is_idle=True)
 
 
 @pytest.mark.parametrize(("added", "is_counted_at_once"), [(1, False), (100, True)])

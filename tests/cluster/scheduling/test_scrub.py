@@ -309,6 +309,32 @@ def test_an_answer_from_another_position_is_void() -> None:
     assert (answer.digest, answer.damage) == (b"", "")
 
 
+def test_a_late_answer_about_a_longer_range_is_void():
+    cluster = cluster_with_keys()
+    run_until_first_compare(cluster)
+    cluster.deliver(1, 3)
+    late = cluster.sent(3, 1, Compared)[0]
+    cluster.settle()
+    cluster.nodes[1].table.scrub.compare(cluster.slot(1), cluster.primary(1), b"", limit=5)
+    cluster.nodes[1].end_tick()
+    cluster.inject(3, 1, late)
+    cluster.deliver(1, 2)
+    cluster.deliver(2, 1)
+    assert not alarms(cluster)
+
+
+@pytest.mark.parametrize("key", [b"k00", b"k04", b"k05", b"k19"])
+def test_short_ranges_leave_no_record_out(monkeypatch, key):
+    monkeypatch.setattr(scrub, "STEP_ROWS_PER_MS", 5)
+    monkeypatch.setattr("kvstore.cluster.slot_table.WHOLE_STEP_MS", 1)
+    cluster = cluster_with_keys()
+    run_scrub(cluster, 1)
+    cluster.rot(3, key)
+    run_scrub(cluster)
+    assert alarms(cluster) == {(1, 3)}
+    assert_repaired(cluster)
+
+
 def cluster_with_condemned_member(at: int = 3) -> Cluster:
     """Return a cluster with a member that knows that it is damaged and cannot reach the primary."""
     cluster = cluster_with_keys()
@@ -595,9 +621,13 @@ def test_damage_of_an_only_copy_is_reported() -> None:
     assert asked.answer.code is Code.CORRUPT
 
 
+STEP_MS = 4
+
+
 def quiet_cluster(monkeypatch, slots):
     """Return a cluster whose first slot has many ranges, each with enough rows for a step."""
-    monkeypatch.setattr(scrub, "STEP_ROWS", 4)
+    monkeypatch.setattr(scrub, "STEP_ROWS_PER_MS", 1)
+    monkeypatch.setattr("kvstore.cluster.slot_table.WHOLE_STEP_MS", STEP_MS)
     monkeypatch.setattr(scrub, "BURST_BYTES", 8 * RANGE_BYTES)
     cluster = Cluster(owners=(MEMBERS,) * slots)
     for n in range(80):
@@ -624,7 +654,7 @@ def test_a_quiet_node_reads_its_share_in_short_steps_and_then_rests(monkeypatch,
 
 def test_a_high_rate_makes_steps_longer(monkeypatch):
     cluster = quiet_cluster(monkeypatch, slots=8)
-    cluster.nodes[1].table.scrub.bytes_per_s = 3 * RANGE_BYTES * scrub.STEPS_PER_S
+    cluster.nodes[1].table.scrub.bytes_per_s = 3 * RANGE_BYTES * 1_000 // STEP_MS
     assert ranges_of_tick(cluster, 1_000) == 3
 
 
