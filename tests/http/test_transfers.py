@@ -124,11 +124,14 @@ async def test_concurrent_uploads_share_the_parts(monkeypatch):
 
 @pytest.mark.long
 async def test_waiting_transfers_neither_time_out_nor_lose_their_parts():
-    async with serving_value(16 * PART_BYTES) as http:
+    async with serving_value(16 * PART_BYTES) as http, http.connect() as uploader:
         context = http.app.context
+        await uploader.send(PUT + DATA[:-1])
+        await until(lambda: context.spool.memory_bytes > 2 * PART_BYTES, "the upload has begun")
         async with exhausted(context.downloads.step_permits, context.uploads.step_permits):
             download = asyncio.create_task(http.ask("GET", "/v1/kv/k"))
-            upload = asyncio.create_task(http.ask("PUT", "/v1/kv/other", DATA))
+            await uploader.send(DATA[-1:])
+            upload = asyncio.create_task(uploader.answer())
             await until(lambda: context.downloads.count and context.uploads.count, "both wait")
             assert (await http.ask("DELETE", "/v1/kv/k")).status == 204
             done, _ = await asyncio.wait([download, upload], timeout=1.5 * ABANDONED_AFTER_MS / 1e3)
