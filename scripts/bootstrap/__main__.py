@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -32,6 +33,13 @@ def main(arguments: list[str]) -> int:
     except OSError as error:
         complain(str(error))
         return 1
+    except KeyboardInterrupt:
+        complain("interrupted")
+        # Dying of the signal, unlike an exit status, also stops a shell script that called this.
+        sys.stdout.flush()
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+        return 128 + signal.SIGINT
     return 0
 
 

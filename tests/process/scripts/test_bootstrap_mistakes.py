@@ -135,3 +135,20 @@ def test_data_behind_a_symlink_stays_on_its_disk(tmp_path):
     DataDir.open(link).close()
     assert (disk / "IDENTITY").read_text() != identity
     assert [file.read_text() for file in disk.glob("lost+found/*/IDENTITY")] == [identity]
+
+
+@pytest.mark.long
+def test_ctrl_c_prints_no_traceback(bootstrap, tmp_path):
+    interrupter = tmp_path / "kvstore"
+    interrupter.write_text("kill -INT 0")  # as a terminal does, to the script's process group
+    options = ["--dir", bootstrap.directory, "--kvstore", f"sh {interrupter}"]
+    done = subprocess.run(
+        [bootstrap.script, *options, bootstrap.hosts[0], *SMALL],
+        capture_output=True,
+        text=True,
+        check=False,
+        start_new_session=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    )
+    assert done.returncode == -signal.SIGINT
+    assert done.stderr == "bootstrap_cluster: interrupted\n"
