@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import socket
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
@@ -12,6 +13,7 @@ import pytest
 import kvstore
 from scripts.common.cluster import running
 from tests.support.cluster_processes import make_cluster
+from tests.support.redis_processes import gateway
 from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:
@@ -36,3 +38,12 @@ def test_idle_connections_leave_the_store_its_files(tmp_path: Path) -> None:
         for number in range(VALUES):
             db.put(f"k{number}", os.urandom(VALUE_BYTES), timeout=60)
         assert node.state == "running"
+
+
+def test_the_redis_gateway_raises_its_limit(cluster):
+    from redis import Redis
+
+    prefix = ["prlimit", f"--nofile={LIMIT}:{2 * LIMIT}"]
+    with gateway(cluster.url, prefix=prefix) as port, Redis("127.0.0.1", port) as db:
+        soft, hard = resource.prlimit(db.info()["process_id"], resource.RLIMIT_NOFILE)
+    assert soft == hard
