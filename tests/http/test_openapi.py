@@ -155,6 +155,11 @@ async def refused(http: Harness, operation: Operation) -> Answer:
         operation.body = CHANGE
 
 
+async def with_password(http: Harness, operation: Operation) -> Answer:
+    http.app.security.guard.is_open = False
+    return await operation.ask(http, Authorization="Basic bm90OmhlcmU=")
+
+
 TRIALS: dict[int, Trial] = {
     200: stored,
     201: plain,
@@ -162,7 +167,7 @@ TRIALS: dict[int, Trial] = {
     206: lambda http, operation: ranged(http, operation, "bytes=1-2"),
     304: not_modified,
     400: lambda http, operation: operation.ask(http, "?nonsense=1"),
-    401: lambda http, operation: operation.ask(http, Authorization="Basic bm90OmhlcmU="),
+    401: with_password,
     403: lambda http, operation: operation.ask(http, Sec_Fetch_Site="cross-site"),
     404: plain,
     406: unacceptable,
