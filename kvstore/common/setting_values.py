@@ -276,6 +276,11 @@ def parse_minutes(value: object) -> int:
     return whole_number(value, 0, 365 * 24 * 60, "the number of minutes")
 
 
+def parse_seconds(value: object) -> int:
+    """Parse a time in seconds, up to an hour."""
+    return whole_number(value, 0, 3_600, "the number of seconds")
+
+
 def parse_milliseconds(value: object) -> int:
     """Parse a time in milliseconds, up to an hour."""
     return whole_number(value, 0, 3_600_000, "the number of milliseconds")

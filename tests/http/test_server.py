@@ -464,3 +464,23 @@ async def test_a_request_is_cancelled_when_its_client_disconnects() -> None:
         async with http.connect() as connection:
             await connection.send(b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n")
         await until(lambda: node.cancelled, "the request is cancelled")
+
+
+async def test_a_stopping_node_is_not_ready_but_answers_each_connection_once_more():
+    async with serving() as http:
+        await http.ask("PUT", "/v1/kv/streamed", bytes(2_000_000))
+        http.app.is_stopping = True
+        for path, status in {
+            "/health/ready": 503,
+            "/health/caught-up": 503,
+            "/health/live": 200,
+            "/v1/kv/streamed": 200,
+        }.items():
+            answer = await http.ask("GET", path)
+            assert (answer.status, answer.headers["connection"]) == (status, "close")
+
+
+async def test_a_node_without_authentication_ignores_the_password_of_a_proxy():
+    async with serving() as http:
+        answer = await http.ask("GET", "/v1/kv", Authorization="Basic bm90OmhlcmU=")
+        assert answer.status == 200

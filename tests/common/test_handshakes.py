@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
+from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
+from kvstore.common import handshakes
+from kvstore.common.listening import Listener
 from kvstore.security.certificates import create_authority, create_node_certificate
-from kvstore.security.listener import TlsListener
 from kvstore.security.tls import Credentials, client_context
 from tests.support.task_failures import fail_task
 from tests.support.waiting import until
@@ -23,8 +27,13 @@ def server_context(tmp_path):
     return Credentials(tmp_path / "node").server
 
 
-@pytest.mark.long
-async def test_no_two_handshakes_begin_in_one_iteration_of_the_loop(tmp_path, server_context):
+@pytest.mark.parametrize(("cost_s", "at_once"), [(0.04, 1), (0.008, 4)])
+async def test_an_iteration_starts_as_many_handshakes_as_fit_its_budget(
+    tmp_path, server_context, monkeypatch, cost_s, at_once
+):
+    clock = itertools.cycle([0, cost_s / 3])  # a handshake has three steps
+    monkeypatch.setattr(handshakes, "time", SimpleNamespace(thread_time=lambda: next(clock)))
+    monkeypatch.setattr(handshakes, "_SMOOTHING", 1)
     loop = asyncio.get_running_loop()
     turn, begun = 0, []
 
@@ -39,18 +48,19 @@ async def test_no_two_handshakes_begin_in_one_iteration_of_the_loop(tmp_path, se
 
     sock = socket.create_server(("127.0.0.1", 0))
     sock.setblocking(False)
-    listener = TlsListener([sock], make, server_context, allows_plain=False, refusal=b"")
+    listener = Listener([sock], make, server_context, allows_plain=False, refusal=b"")
     listener.serve()
     count()
     context = client_context(tmp_path)
-    clients = [
-        asyncio.open_connection(*sock.getsockname(), ssl=context, server_hostname="127.0.0.1")
-        for _ in range(50)
-    ]
-    for _, writer in await asyncio.gather(*clients):
-        writer.close()
+    for clients in (1, 8):  # the first is measured
+        writers = [(await asyncio.open_connection(*sock.getsockname()))[1] for _ in range(clients)]
+        await asyncio.gather(*[w.start_tls(context, server_hostname="127.0.0.1") for w in writers])
+        await asyncio.sleep(0.001)
+        for writer in writers:
+            writer.close()
+            await writer.wait_closed()
     await listener.close()
-    assert len(begun) == len(set(begun)) == 50
+    assert set(Counter(begun[1:]).values()) == {at_once}
 
 
 async def test_a_client_that_left_while_it_waited_gets_no_handshake(tmp_path, server_context):
@@ -66,7 +76,7 @@ async def test_a_client_that_left_while_it_waited_gets_no_handshake(tmp_path, se
     for _ in range(20):
         with socket.create_connection(sock.getsockname()) as gone:
             gone.sendall(b"\x16")
-    listener = TlsListener([sock], make, server_context, allows_plain=False, refusal=b"")
+    listener = Listener([sock], make, server_context, allows_plain=False, refusal=b"")
     listener.serve()
     _, writer = await asyncio.open_connection(
         *sock.getsockname(), ssl=client_context(tmp_path), server_hostname="127.0.0.1"
@@ -79,12 +89,12 @@ async def test_a_client_that_left_while_it_waited_gets_no_handshake(tmp_path, se
 async def test_connections_are_accepted_after_the_listener_has_failed(server_context, caplog):
     sock = socket.create_server(("127.0.0.1", 0))
     sock.setblocking(False)
-    listener = TlsListener(
+    listener = Listener(
         [sock], asyncio.Protocol, server_context, allows_plain=False, refusal=b"use TLS"
     )
     listener.serve()
-    await fail_task("TLS listener")
-    await until(lambda: "TLS listener has failed" in caplog.text, "the failure is logged")
+    await fail_task("listener")
+    await until(lambda: "listener has failed" in caplog.text, "the failure is logged")
     reader, writer = await asyncio.open_connection(*sock.getsockname())
     writer.write(b"plain")
     assert await reader.read() == b"use TLS"
