@@ -158,3 +158,13 @@ async def test_only_large_responses_wait_and_they_hold_no_values(kind):
             await asyncio.wait([large], timeout=2 * HttpSettings().timeout_s_default)
             await http.ask("PUT", "/v1/kv/large", b"2", Content_Type="application/json")
         assert (await large)["value"] == 2
+
+
+async def test_a_large_response_that_is_not_read_keeps_the_budget():
+    async with serving_value(0) as http, AsyncExitStack() as stack:
+        await http.ask("PUT", "/v1/kv/k", DATA[:PART_BYTES])
+        connection = await connect_with_small_buffer(stack, http)
+        await connection.send(GET + GET)
+        await until(lambda: http.app.context.spool.file_bytes, "the file has the response")
+        for _ in range(2):
+            assert (await connection.answer()).body == DATA[:PART_BYTES]
