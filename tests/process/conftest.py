@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,32 +19,44 @@ if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster
     from kvstore.client import Client
 
-
-@pytest.fixture(scope="session")
-def healthy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as found:
-        yield found
+_shared: dict[str, LocalCluster] = {}
+_running = ExitStack()
 
 
-@pytest.fixture(scope="session")
-def faulty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("faulty")) as found:
-        yield found
+def shared_cluster(name: str, tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
+    """Return this worker's cluster of that name, and start it if necessary."""
+    if name not in _shared:
+        _shared[name] = _running.enter_context(running_cluster(tmp_path_factory.mktemp(name)))
+        _running.callback(_shared.pop, name)
+    return _shared[name]
+
+
+@pytest.hookimpl(trylast=True)  # after the test's fixtures have ended
+def pytest_runtest_teardown(nextitem):
+    """Stop the shared clusters after the last test of this folder: idle nodes use CPU time too."""
+    if nextitem is None or not has_processes(nextitem):
+        _running.close()
+
+
+def pytest_sessionfinish():
+    _running.close()  # after an interrupt
 
 
 @pytest.fixture(scope="module")
-def cluster(healthy: LocalCluster) -> LocalCluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
     """Three nodes for tests without faults. They have no keys of other test files."""
+    healthy = shared_cluster("cluster", tmp_path_factory)
     delete_all_keys(healthy)
     return healthy
 
 
 @pytest.fixture
-def fresh(faulty: LocalCluster) -> LocalCluster:
+def fresh(tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
     """Three nodes for a test with faults: they see each other alive and have no keys.
 
     A test may leave nodes killed or frozen, but may not damage their data.
     """
+    faulty = shared_cluster("faulty", tmp_path_factory)
     for node in faulty.nodes:
         node.signal(signal.SIGCONT)
         assert node.process is not None
@@ -77,6 +90,10 @@ def db(cluster: LocalCluster) -> Iterator[Client]:
         yield client
 
 
+def has_processes(item):
+    return "tests/process" in item.path.as_posix()
+
+
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(items):
     """Run the tests of real processes first, and those of one file in one worker.
@@ -84,10 +101,6 @@ def pytest_collection_modifyitems(items):
     They mostly wait, so other workers have the CPU meanwhile. Each worker starts its own shared
     clusters: that is cheap, whereas all tests of one cluster would keep a worker for minutes.
     """
-
-    def has_processes(item):
-        return "tests/process" in item.path.as_posix()
-
     items.sort(key=lambda item: not has_processes(item))
     for item in filter(has_processes, items):
         item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}.{item.path.stem}"))
