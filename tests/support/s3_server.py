@@ -8,6 +8,7 @@ import shutil
 import socket
 import subprocess
 from contextlib import closing, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,17 @@ _PARTS = ("master", "volume", "filer", "s3")
 _PORTS = [f"{part}.port{kind}" for part in _PARTS for kind in ("", ".grpc")]
 
 
+@cache
+def _parse_api_models_once():
+    """Let all botocore sessions of this process share the megabytes of JSON that each parses."""
+    from botocore.loaders import JSONFileLoader
+
+    JSONFileLoader.load_file = staticmethod(cache(JSONFileLoader().load_file))
+
+
 def use_endpoint(patch, endpoint):
     """Replace all of the user's settings for S3."""
+    _parse_api_models_once()
     for name in [*os.environ]:
         if name.startswith(("AWS_", "FSSPEC_")):
             patch.delenv(name)
