@@ -52,7 +52,10 @@ def file_of(tree: Path, module: str) -> Path | None:
 def exports(tree: Path, module: str) -> list[str]:
     """Return the `__all__` of a module of the release in this folder."""
     file = file_of(tree, module)
-    for statement in ast.parse(file.read_bytes()).body if file else ():
+    source = file.read_bytes() if file else b""
+    if b"__all__" not in source:  # most modules, and parsing is slow
+        return []
+    for statement in ast.parse(source).body:
         if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__":
             return list(ast.literal_eval(statement.value))
     return []
