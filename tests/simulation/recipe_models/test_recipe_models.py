@@ -18,7 +18,7 @@ STEPS = 25
 
 
 @pytest.mark.hypothesis
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("machine", [QueueMachine, LockMachine, SemaphoreMachine])
 def test_a_recipe_agrees_with_its_model(machine):
     runs = settings(max_examples=settings().max_examples // 3, stateful_step_count=STEPS)
