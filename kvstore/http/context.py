@@ -59,9 +59,6 @@ Smaller values take milliseconds. A full batch takes seconds, and if it blocked 
 other nodes would consider this node dead.
 """
 
-ENCODING_MAX: Final = 8
-"""Limit on the large responses that are built at the same time (`large_answers`)."""
-
 _WRITE_HEADERS: Final = ("Content-Type", "If-Match", "If-None-Match")
 """Headers that change the meaning of a write, and so are hashed into its operation id."""
 
@@ -82,9 +79,6 @@ class AppContext:
     """Lets one report on sizes run at a time, which bounds their memory and load."""
     downloads: Transfers = field(default_factory=Transfers)
     uploads: Transfers = field(default_factory=Transfers)
-    encoding_permits: asyncio.Semaphore = field(
-        default_factory=lambda: asyncio.Semaphore(ENCODING_MAX)
-    )
     spool: Spool = field(init=False)
 
     def __post_init__(self) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import re
 from codecs import getincrementaldecoder
 from datetime import datetime
-from functools import partial
 from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,10 +20,9 @@ from kvstore.client.scanning.walk import start_walk
 from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
 from kvstore.errors import BadRequest, CorruptValue
-from kvstore.http.context import Call, Route, prefix_of
+from kvstore.http.context import Call, Route, offload, prefix_of
 from kvstore.http.forms import dump, negotiate
 from kvstore.http.keys import open_record
-from kvstore.http.large_answers import Unencoded, read_and_encode
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
 from kvstore.values.codec import unpack_to_show, version_to_text
@@ -68,11 +66,6 @@ async def list_keys(call: Call) -> Answer:
     instead, and the response says how many were skipped.
     """
     form = negotiate(call.request.headers)
-    encoded = await read_and_encode(call, partial(_read_page, call, form))
-    return Answer(body=encoded, headers={"Content-Type": form, "Vary": "Accept"})
-
-
-async def _read_page(call: Call, form: str) -> Unencoded:
     query = call.query
     client = call.context.client
     prefix = prefix_of(query)
@@ -111,8 +104,10 @@ async def _read_page(call: Call, form: str) -> Unencoded:
         walk.shorten_page(keys, records, fits)
     size = sum(map(len, records))
     cursor = walk.cursor
-    shown = records if values else None
-    return Unencoded(size, partial(_encode_page, form, keys, shown, cursor, describe, walk.skipped))
+    encoded = await offload(
+        size, _encode_page, form, keys, records if values else None, cursor, describe, walk.skipped
+    )
+    return Answer(body=encoded, headers={"Content-Type": form, "Vary": "Accept"})
 
 
 ROUTES: Final = (

@@ -140,26 +140,6 @@ async def test_waiting_transfers_neither_time_out_nor_lose_their_parts():
         assert (await upload).status == 201
 
 
-@pytest.mark.parametrize("kind", ["listing", "batch"])
-async def test_only_large_responses_wait_and_they_hold_no_values(kind):
-    async def read(key):
-        if kind == "listing":
-            return (await http.ask("GET", f"/v1/kv?values=1&prefix={key}")).json["entries"][0]
-        body = b'[{"op": "get", "key": "%b"}]' % key.encode()
-        answer = await http.ask("POST", "/v1/batch", body, Content_Type="application/json")
-        return answer.json["results"][0]
-
-    async with serving() as http:
-        await http.ask("PUT", "/v1/kv/large", bytes(300_000))
-        await http.ask("PUT", "/v1/kv/small", b"1", Content_Type="application/json")
-        async with exhausted(http.app.context.encoding_permits):
-            large = asyncio.create_task(read("large"))
-            assert (await read("small"))["value"] == 1
-            await asyncio.wait([large], timeout=2 * HttpSettings().timeout_s_default)
-            await http.ask("PUT", "/v1/kv/large", b"2", Content_Type="application/json")
-        assert (await large)["value"] == 2
-
-
 async def test_a_large_response_that_is_not_read_keeps_the_budget():
     async with serving_value(0) as http, AsyncExitStack() as stack:
         await http.ask("PUT", "/v1/kv/k", DATA[:PART_BYTES])
