@@ -56,6 +56,8 @@ class HandshakeQueue:
         context.sslobject_class = _TimedTls
         self.context: Final = context
         self._cost_s = _FIRST_ESTIMATE_S
+        self._spent_s = 0.0
+        """Estimated cost of the handshakes of this iteration."""
         self._waiting: deque[tuple[socket.socket, asyncio.Future[None]]] = deque()
 
     @property
@@ -69,11 +71,9 @@ class HandshakeQueue:
         Raises:
             ConnectionResetError: the client has disconnected meanwhile.
         """
-        loop = asyncio.get_running_loop()
-        if self.is_empty:
-            loop.call_soon(self._start_next)
-        turn = loop.create_future()
+        turn = asyncio.get_running_loop().create_future()
         self._waiting.append((sock, turn))
+        self._start_next()
         await turn
 
     def record(self, transport: asyncio.BaseTransport) -> None:
@@ -83,16 +83,19 @@ class HandshakeQueue:
             self._cost_s += _SMOOTHING * (cost_s - self._cost_s)
 
     def _start_next(self) -> None:
-        """Start the handshakes of this iteration: at least one, whatever it costs."""
-        spent_s = 0.0
-        while self._waiting and spent_s < BUDGET_S:
+        """Start handshakes until the budget is spent: at least one, whatever it costs."""
+        while self._waiting and self._spent_s < BUDGET_S:
             sock, turn = self._waiting.popleft()
             if turn.cancelled():
                 continue
             if has_left(sock):
                 turn.set_exception(ConnectionResetError())
-            else:
-                turn.set_result(None)
-                spent_s += self._cost_s
-        if self._waiting:
-            asyncio.get_running_loop().call_soon(self._start_next)
+                continue
+            if not self._spent_s:
+                asyncio.get_running_loop().call_soon(self._renew_budget)
+            self._spent_s += self._cost_s
+            turn.set_result(None)
+
+    def _renew_budget(self) -> None:
+        self._spent_s = 0.0
+        self._start_next()
