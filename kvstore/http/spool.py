@@ -50,11 +50,11 @@ class Spool:
 
     @property
     def send_bytes(self) -> int:
-        """How much to write to a connection at once. A stalled one holds that outside the budget.
+        """How much to write to a connection at once. TLS keeps a buffer of that size.
 
         Large writes are cheaper, so they are used while the file is not needed.
         """
-        return BLOCK_BYTES if self.file_bytes else 4 * BLOCK_BYTES
+        return BLOCK_BYTES if self.file_bytes else 8 * BLOCK_BYTES
 
     async def store(self, data: memoryview) -> list[_Piece]:
         """Keep `data` in memory if it fits the budget, and otherwise write it to the file."""
@@ -136,13 +136,14 @@ class Buffer:
         self._discard(len(data))
         return data
 
-    async def send(self, size: int, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def send(self, size: int, write: Callable[[bytes | memoryview], Awaitable[None]]) -> None:
         """Pass the first `size` bytes to `write`, in pieces of `Spool.send_bytes`."""
         left = size
         while left:
-            count = min(left, self._spool.send_bytes)
-            await write(await self.read(count))
-            left -= count
+            piece = self._pieces[0][self._skip :][: min(left, self._spool.send_bytes)]
+            await write(piece if isinstance(piece, memoryview) else await self._spool.load([piece]))
+            self._discard(len(piece))  # only now, so that the budget covers a stalled write
+            left -= len(piece)
 
     def close(self) -> None:
         """Discard the content."""
