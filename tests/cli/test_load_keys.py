@@ -13,9 +13,9 @@ ROWS = [{"a": 7, "b": 2.0}, {"a": "x:y", "b": "z"}, {"a": "x", "b": "y:z"}]
 TABS = "7\t2\nx:y\tz\nx\ty:z\n"
 COMMAS = TABS.replace("\t", ",")
 FILES = {
-    "only key columns": ("a,b\n" + COMMAS, {}),
+    "only key columns": ("a,b\n" + COMMAS, {"delimiter": ","}),
     "title and capitals": ("Sales\nA\tB\n" + TABS, {}),
-    "header in a comment": ("# a,b\n" + COMMAS, {"comment": "#"}),
+    "header in a comment": ("# a\tb\n" + TABS, {"comment": "#"}),
     "no header": (COMMAS, {"columns": "a,b"}),
     "mysql": ("a\tb\n" + TABS, {"form": "mysql"}),
     "postgres": ("a\tb\n" + TABS, {"form": "postgres"}),
@@ -49,6 +49,7 @@ def test_key_fields_are_joined_in_the_given_order():
     [
         'a,b,"A,B"\n1,2,x:y\n',
         '"a,b"\nx:y\n',
+        'Sales by year,a,b\n"a,b",c,d,e\nx:y,1,2,3\n',
         "a,b;c,a,b\nx:y;1\n",
         '{"a": 1, "b": 2, "a,b": "x:y"}',
         '{"a": 1, "b": 2, "rows": [{"a,b": "x:y"}], "others": [{"a": 1, "b": 2}]}',
@@ -59,21 +60,14 @@ def test_a_field_with_a_comma_in_its_name_wins(content):
     assert list(good) == ["x:y"]
 
 
-def test_a_header_that_could_be_one_column_gets_a_remark():
+@pytest.mark.parametrize("column", ["City, State", "a,b"])
+def test_a_single_column_with_a_comma_in_its_name_is_not_split(column):
     notes = []
-    assert read("a,b\n1,2\n", "a,b", notes=notes) == ({"1:2": {"a": "1", "b": "2"}}, {})
-    assert "--delimiter tab" in notes[0]
-    assert read("a,b\n1,2\n", "a,b", delimiter="tab") == ({"1,2": {"a,b": "1,2"}}, {})
-
-
-@pytest.mark.parametrize(("name", "column"), [("rows.csv", "City, State"), ("rows.tsv", "a,b")])
-def test_a_single_column_with_a_comma_in_its_name_is_not_split(name, column):
-    notes = []
-    content = f"{column}\nAustin, TX\nBerlin\n"
-    good, _ = read(content, column, name=name, notes=notes)
-    assert list(good) == ["Austin, TX", "Berlin"]
+    content = f"{column}\nAustin, TX\nBerlin\tBE\n"
+    good, _ = read(content, column, notes=notes)
+    assert list(good) == ["Austin, TX", "Berlin\tBE"]
     assert "--delimiter ," in notes[0]
-    assert list(read(f"{column}\n1,2\n", column, name=name, delimiter=",")[0]) == ["1:2"]
+    assert list(read(f"{column}\n1,2\n", column, delimiter=",")[0]) == ["1:2"]
 
 
 def test_a_row_is_left_out_only_if_all_key_fields_are_empty():
