@@ -93,7 +93,7 @@ async def connected(peer):
     credentials = ClientCredentials(certs=peer.certs and peer.certs / "client")
     transport = StreamTransport(connect_timeout=WAIT_S, credentials=credentials)
     try:
-        connection = await transport._dial(peer.address, monotonic() + WAIT_S)
+        connection = await transport._start_dialling(peer.address)
         sock = connection._transport.get_extra_info("socket")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, KERNEL_QUEUE_BYTES // 2)
         yield transport, connection
@@ -112,7 +112,7 @@ async def put_beside_small_ones(peer, size_bytes):
 
 
 def assert_given_up(replies):
-    """Whichever put times out first closes the connection, which breaks the others."""
+    """Whichever put times out first gives the connection up, which breaks the others."""
     assert isinstance(replies[0], TimedOut | Broken)
     assert TimedOut in map(type, replies)
 

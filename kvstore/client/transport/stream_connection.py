@@ -1,0 +1,403 @@
+"""One pipelined connection of the asyncio transport.
+
+All requests of a loop iteration leave in one write. Answers may come in any order; the frame id
+says which request they belong to. There is one future for a frame, never one for a key. When a
+request is cancelled or times out, its late answer is dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from kvstore.client.exchange import (
+    Answer,
+    Broken,
+    LinkLost,
+    NotSent,
+    PartialFrame,
+    Reply,
+    TimedOut,
+)
+from kvstore.client.transport.greeting import GIVEN_UP, NO_PAUSED_READS, Greeting
+from kvstore.client.transport.probes import CHECK_INTERVAL_S, PROBE_ID, Probes
+from kvstore.client.transport.silence import (
+    STALL_TIMEOUT_S,
+    UNRESPONSIVE_AFTER_S,
+    SendProgress,
+    reply_timeout_s,
+    round_trip_allowance_s,
+)
+from kvstore.client.transport.watch_decoder import WatchDecoder
+from kvstore.system.sockets import set_option
+from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
+from kvstore.wire.protocol import (
+    PausedRead,
+    Refused,
+    Routes,
+    Watched,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from kvstore.client.exchange import Question
+    from kvstore.client.transport.stream_links import Receiver
+    from kvstore.wire.protocol import Frame, RouteQuery, Watch
+
+FLUSH_DELAY_S_MAX: Final = 0.02
+"""A longer delay between queueing and writing a request does not count as the node's silence."""
+
+
+class _Waiting(NamedTuple):
+    """A request that waits for its reply: the future for the reply, and the request's timeouts."""
+
+    answer: asyncio.Future[Reply]
+    asked_at: float
+    limit: float
+    """Time at which the request times out if no bytes are moving."""
+    deadline: float
+    """Time at which the request times out in any case."""
+    patience_s: float
+    """See `Send.patience_s`."""
+
+
+class StreamConnection(asyncio.Protocol):
+    """An asyncio connection to a node, which performs the handshake and then exchanges frames.
+
+    After `serve_watch`, the connection serves a watch (`transport.stream_links.Link`), and
+    passes the watch's events to the receiver.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        greeting: Greeting,
+        now: Callable[[], float],
+        on_silence: Callable[[float], None] | None = None,
+    ) -> None:
+        self._on_silence = on_silence
+        self._address = address
+        self._greeting = greeting
+        self._now = now
+        self._receiver: Receiver | None = None
+        self._received_bytes = 0
+        self._decoder: FrameDecoder = greeting.decoder
+        self._decode: Callable[[bytes], Sequence[Frame | PartialFrame]] = self._decoder.feed
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._out: list[bytes] = []
+        self._queued_at = 0.0
+        """When the first frame of `_out` was queued."""
+        self.is_full = False
+        """Whether the write buffer is full."""
+        self._writable = asyncio.Event()
+        self._waiting: dict[int, _Waiting] = {}
+        """The requests that await a reply, by frame id."""
+        self._round_trip_allowance_s = 0.0
+        self._received_at = now()
+        self._greeted_at = self._received_at
+        self._unanswered_since = inf
+        """Send time of the oldest request that timed out; infinity if data has arrived since."""
+        self._sending = SendProgress()
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = inf
+        self._probes = Probes()
+        self._probe_timer: asyncio.TimerHandle | None = None
+        self.welcome: asyncio.Future[str | None] = self._loop.create_future()
+        self.lost = ""
+        self.on_lost: Callable[[], None] = lambda: None
+        self.is_silent = False
+        """Whether the connection has to respond again before it gets further requests."""
+        self.on_recovery: Callable[[], object] = lambda: None
+        self._refused = ""
+        """The reason with which the node has closed the connection, if it gave one."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # The transport of uvloop is no subclass.
+        transport = cast("asyncio.Transport", transport)
+        self._transport = transport
+        peer = transport.get_extra_info("socket")
+        if peer is not None and peer.family in (socket.AF_INET, socket.AF_INET6):
+            set_option(peer, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        transport.write(self._greeting.first_bytes())
+        self._greeted_at = self._now()
+
+    def data_received(self, data: bytes) -> None:
+        self._received_at = self._now()
+        if self.is_silent:
+            self.is_silent = False
+            self.on_recovery()
+        try:
+            if not self._greeting.welcomed:
+                refusal = self._greeting.feed(data)
+                self._round_trip_allowance_s = round_trip_allowance_s(
+                    self._received_at - self._greeted_at
+                )
+                if (refusal or self._greeting.welcomed) and not self.welcome.done():
+                    self.welcome.set_result(refusal)
+                return
+            self._received_bytes += len(data)
+            for frame in self._decode(data):
+                if self._receiver is not None:
+                    self._forward_to_watch(frame, self._receiver)
+                elif isinstance(frame, Answer):
+                    waiting = self._waiting.pop(frame.id, None)
+                    if waiting is not None and not waiting.answer.done():
+                        waiting.answer.set_result(frame)
+                    elif frame.id == PROBE_ID and isinstance(frame, Routes):
+                        self._probes.note_answer(frame)
+                elif isinstance(frame, Refused):  # the node closes the connection next
+                    self._refused = frame.reason
+                    self.close(f"refused ({frame.reason}): {frame.detail}")
+        except FrameError as error:
+            self.close(str(error))
+
+    def serve_watch(self, receiver: Receiver) -> None:
+        """Pass all further frames, and the loss of the connection, to `receiver`."""
+        self._receiver = receiver
+        self._decode = WatchDecoder(self._decoder, self._now).feed
+        if self.lost:
+            receiver.receive(LinkLost("", self.lost), size_bytes=0)
+
+    def _forward_to_watch(self, frame: Frame | PartialFrame, receiver: Receiver) -> None:
+        if self._greeting.is_given_up:
+            self.close(GIVEN_UP)
+        elif isinstance(frame, Watched | Routes | PartialFrame):
+            receiver.receive(frame, self._received_bytes)
+            self._received_bytes = 0
+        elif isinstance(frame, Refused):
+            receiver.receive(LinkLost.ended_by(frame), size_bytes=0)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._note_loss(str(exc) if exc else "closed by the node")
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+        self._writable.clear()
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        self._writable.set()
+
+    async def writable(self, seconds: float) -> bool:
+        """Wait up to `seconds` for room in the write buffer, and return whether there is room."""
+        try:
+            async with asyncio.timeout(seconds):
+                await self._writable.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    def send(
+        self, frame: Question, deadline: float, is_attempt: bool = True, patience_s: float = inf
+    ) -> asyncio.Future[Reply]:
+        """Queue a request frame for sending, and return a future for its reply or its failure.
+
+        If `is_attempt` is true, the request is one try that the caller can repeat. It can then time
+        out before `deadline` if the node is unresponsive, which leaves time for the retry.
+        """
+        future: asyncio.Future[Reply] = self._loop.create_future()
+        if self.lost or self._transport is None:
+            future.set_result(NotSent(self.lost or "not connected"))
+            return future
+        if type(frame) is PausedRead and not self._greeting.knows_transactions:
+            future.set_result(NO_PAUSED_READS)
+            return future
+        data = encode_frame(frame)
+        now = self._now()
+        limit = deadline
+        if is_attempt:
+            limit = min(deadline, now + reply_timeout_s(frame, self._round_trip_allowance_s))
+        if patience_s < inf and self._probe_timer is None:
+            self._set_probe_timer()
+        self._waiting[frame.id] = _Waiting(future, now, limit, deadline, patience_s)
+        # All requests of the connection share one timer, which is set for the earliest timeout.
+        # When the timer fires, that request has usually long been answered, and the timer is just
+        # set again for the next timeout.
+        if limit < self._timer_at:
+            self._set_timer(limit)
+        if not self._out:
+            self._queued_at = now
+            self._loop.call_soon(self._flush)
+        self._out.append(data)
+        return future
+
+    def _set_timer(self, limit: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = limit
+        now = self._now()
+        due = max(limit, now)
+        self._timer = self._loop.call_later(due - now, self._expire, due)
+
+    def _expire(self, due: float) -> None:
+        """Fail the requests that timed out by the time `due`, and set the timer for the next one.
+
+        Later timeouts wait for the next loop iteration, even if they have passed: a busy loop may
+        not have sent those requests yet, or read their replies.
+        """
+        self._flush()  # uvloop runs a due timer before the callbacks that are already queued
+        now = self._now()
+        due = min(due, now)  # a timer may fire early
+        late = {number: each for number, each in self._waiting.items() if each.limit <= due}
+        is_transferring = bool(late) and self._is_transferring(now)
+        for number, each in late.items():
+            if is_transferring and now < each.deadline:
+                limit = min(each.deadline, now + STALL_TIMEOUT_S)
+                self._waiting[number] = each._replace(limit=limit)
+                continue
+            del self._waiting[number]
+            self._unanswered_since = min(self._unanswered_since, each.asked_at)
+            if not each.answer.done():
+                each.answer.set_result(TimedOut(f"{self._address} did not answer in time"))
+        if self._received_at >= self._unanswered_since:
+            self._unanswered_since = inf
+        self._timer = None
+        self._timer_at = inf
+        if now - self._unanswered_since >= UNRESPONSIVE_AFTER_S and not is_transferring:
+            self._note_silence(self._unanswered_since)
+        elif self._waiting:
+            self._set_timer(min([each.limit for each in self._waiting.values()]))
+        elif self.is_full:  # new requests would wait for room, with no timer to detect silence
+            self.close("its buffer is full of requests that have timed out")
+
+    def _note_silence(self, since: float) -> None:
+        """Fail all requests. Stay open, unless an abandoned transfer would delay later ones."""
+        assert self._transport is not None
+        if self._transport.get_write_buffer_size() or self._decoder.buffer:
+            self.close("no answer")
+        else:
+            self.is_silent = True
+            self._fail_requests("no answer")
+        if self._on_silence is not None:
+            self._on_silence(since)
+
+    def _set_probe_timer(self) -> None:
+        self._probe_timer = self._loop.call_later(CHECK_INTERVAL_S, self._probe, self._now())
+
+    def _probe(self, checked_at: float) -> None:
+        """Probe a node that has been quiet since `checked_at`, or give it up as silent."""
+        self._probe_timer = None
+        long_attempts = [each for each in self._waiting.values() if each.patience_s < inf]
+        if not long_attempts:
+            return
+        has_progress = self._received_at > checked_at or self._is_transferring(self._now())
+        if probe := self._probes.check(len(self._waiting), has_progress=has_progress):
+            self.send_frame(probe)
+        patience_s = max(each.patience_s for each in long_attempts)
+        if self._probes.silent_s < patience_s + self._round_trip_allowance_s:
+            self._set_probe_timer()
+            return
+        timed_out = TimedOut(f"{self._address} did not answer in time", after_probe=True)
+        for each in long_attempts:
+            if not each.answer.done():
+                each.answer.set_result(timed_out)
+        self._note_silence(self._now() - self._probes.silent_s)
+
+    def _is_transferring(self, now: float) -> bool:
+        """Whether a partly sent or partly received frame is making progress."""
+        transport = self._transport
+        is_sending = False
+        if transport is not None and (peer := transport.get_extra_info("socket")) is not None:
+            is_sending = self._sending.is_moving(peer, transport.get_write_buffer_size(), now)
+        return is_sending or (
+            bool(self._decoder.buffer) and now - self._received_at < STALL_TIMEOUT_S
+        )
+
+    def probe_if_idle_since(self, since: float) -> None:
+        """If idle since the time `since`, count as silent until the node has answered a probe."""
+        if not (self._waiting or self.lost or self.is_silent) and self._received_at < since:
+            self.is_silent = True
+            if probe := self._probes.check(requests=0, has_progress=False):
+                self.send_frame(probe)
+
+    def drop_if_given_up(self) -> None:
+        """Close the connection if an operator has declared its node lost, with ``accept-loss``."""
+        if self._greeting.is_given_up:
+            self.close(GIVEN_UP)
+
+    def send_frame(self, frame: Watch | RouteQuery) -> None:
+        """Queue a watch request or a routing table query for the next write to the socket."""
+        if not self._out:
+            self._queued_at = self._now()
+            self._loop.call_soon(self._flush)
+        self._out.append(encode_frame(frame))
+
+    def pause(self) -> None:
+        """Stop reading until `resume`."""
+        if self._transport is not None and not self.lost:
+            self._transport.pause_reading()
+
+    def resume(self) -> None:
+        """Resume reading after `pause`."""
+        if self._transport is not None and not self.lost:
+            self._transport.resume_reading()
+
+    def close(self, why: str) -> None:
+        """Close at once; all waiting requests fail."""
+        self._note_loss(why)
+        if self._transport is not None and not self._loop.is_closed():
+            self._transport.abort()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection still needs closing, and its event loop is running to do that.
+
+        This is asked when a client is garbage collected without having been closed. A connection
+        on a simulated event loop has no socket and needs no closing, so the result is False.
+        """
+        is_real = isinstance(self._loop, asyncio.AbstractEventLoop)
+        return is_real and not self.lost and self._loop.is_running()
+
+    def close_soon(self, why: str) -> None:
+        """Schedule the closing of the connection on its event loop. Any thread may call this."""
+        with suppress(RuntimeError):  # the loop was closed meanwhile
+            self._loop.call_soon_threadsafe(self.close, why)
+
+    def _flush(self) -> None:
+        """Write the queued frames, if there are any."""
+        if not self._out:
+            return
+        if (now := self._now()) - self._queued_at > FLUSH_DELAY_S_MAX:
+            self._restart_timeouts(now)
+        out = self._out
+        self._out = []
+        if self._transport is not None and not self.lost:
+            data = out[0] if len(out) == 1 else b"".join(out)
+            self._sending.written_bytes += len(data)
+            self._transport.write(data)
+
+    def _restart_timeouts(self, now: float) -> None:
+        """Give the node its whole time for requests that a busy event loop sends only now."""
+        for number, each in self._waiting.items():
+            if each.asked_at >= self._queued_at:
+                limit = min(each.deadline, each.limit + now - each.asked_at)
+                self._waiting[number] = each._replace(asked_at=now, limit=limit)
+
+    def _note_loss(self, why: str) -> None:
+        self.lost = self.lost or why
+        self.on_lost()
+        self.resume_writing()
+        if self._receiver is not None:
+            self._receiver.receive(LinkLost("", self.lost), size_bytes=0)
+        if not self.welcome.done():
+            self.welcome.set_result(f"{why} during the handshake")
+        self._fail_requests(self.lost)
+
+    def _fail_requests(self, why: str) -> None:
+        waiting = self._waiting
+        self._waiting = {}
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._timer_at = inf
+        if self._probe_timer is not None:
+            self._probe_timer.cancel()
+        self._probe_timer = None
+        for each in waiting.values():
+            if not each.answer.done():
+                each.answer.set_result(Broken(f"{self._address}: {why}", self._refused))

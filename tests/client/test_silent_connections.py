@@ -1,0 +1,87 @@
+"""Both clients keep a silent connection until another replaces it, and skip silent seeds."""
+
+import asyncio
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+import kvstore
+from kvstore.client.transport import sockets, streams
+from tests.support import fake_cluster
+from tests.support.blocking import Blocking
+from tests.support.fake_cluster import FakeCluster
+from tests.support.waiting import WAIT_S
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def connect(request):
+    with ExitStack() as stack:
+
+        def connect(url):
+            options = {"timeout": WAIT_S, "connect_timeout": 2 * WAIT_S}
+            if request.param == "blocking":
+                return stack.enter_context(kvstore.connect(url, **options))
+            runner = stack.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
+            return stack.enter_context(Blocking(kvstore.connect_async(url, **options), runner))
+
+        yield connect
+
+
+@pytest.fixture
+def node():
+    with FakeCluster() as fake:
+        yield fake
+
+
+@pytest.mark.long
+def test_a_connection_that_responds_before_its_replacement_is_used_again(
+    node, connect, monkeypatch
+):
+    db = connect(node.url)
+    assert db.incr("count") == 1
+    (first,) = node._open[0]
+    serve = fake_cluster._Service.on_frame
+    held = []
+
+    def pause_until_a_second_connection(service, frame):
+        """Never complete that connection's handshake, as in a long queue of them."""
+        if service is first:
+            held.append(frame)
+        while held and node.connections > 1:
+            serve(first, held.pop(0))
+
+    monkeypatch.setattr(fake_cluster._Service, "on_frame", pause_until_a_second_connection)
+    assert db.incr("count") == 2
+    assert db.incr("count") == 3
+
+
+@pytest.mark.long
+def test_a_connection_that_a_proxy_only_acknowledges_gets_no_second_attempt(
+    node, connect, monkeypatch
+):
+    db = connect(node.url)
+    assert db.incr("count") == 1
+    (first,) = node._open[0]
+    dropped = []
+    monkeypatch.setattr(first, "on_frame", dropped.append)
+    assert db.incr("count") == 2
+    assert len(dropped) == 1
+    while first in node._open[0]:
+        db.get("count")
+
+
+@pytest.mark.parametrize("silent_nodes", [1, 2])
+@pytest.mark.parametrize("call", ["get", "delete"])
+def test_a_new_client_does_not_wait_for_silent_addresses(
+    node, connect, monkeypatch, call, silent_nodes
+):
+    for transport in (sockets, streams):  # as if the call's timeout were shorter than this
+        monkeypatch.setattr(transport, "UNRESPONSIVE_AFTER_S", 2 * WAIT_S)
+    with ExitStack() as stack:
+        silent = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()
+            for _ in range(silent_nodes)
+        ]
+        addresses = [f"{host}:{port}" for host, port in silent] + node.addresses
+        assert not getattr(connect(f"kv://{','.join(addresses)}"), call)("absent")
