@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.store import Store
 
 RANGE_BYTES = 65_536
-LOG_BYTES_PER_RECORD = 128
+LOG_BYTES_PER_RECORD = 80
 """The size at which any range ends, and the bytes of key log that count as one record of a limit.
 
 Neither may change: each member finds the end of a key-log range by itself, so healthy copies of two
