@@ -46,7 +46,7 @@ class Connecting:
         address: ``host:port``. If the host has several IP addresses, each gets an equal share of
             the timeout.
         greet: Creates the handshake (`Greeting`) for a new connection to an address.
-        seconds: Timeout for connecting, including the handshake.
+        seconds: Timeout for connecting. A completed TLS handshake restarts it.
         context: The TLS context; None for an unencrypted connection.
 
     Attributes:
@@ -112,11 +112,12 @@ class Connecting:
         failures: list[OSError | RefusedByNode] = []
         while self._address_infos:
             now = monotonic()
-            self.due = now + max(0.0, self._limit - now) / len(self._address_infos)
+            share_s = max(0.0, self._limit - now) / len(self._address_infos)
+            self.due = now + share_s
             family, kind, protocol, _, socket_address = self._address_infos.pop(0)
             self.sock = socket.socket(family, kind, protocol)
             try:
-                yield from self._connect(socket_address)
+                yield from self._connect(socket_address, share_s)
                 return
             except OSError as error:
                 self.sock.close()
@@ -141,7 +142,9 @@ class Connecting:
             self.sock.close()
             raise
 
-    def _connect(self, socket_address: tuple[object, ...]) -> Generator[int, None, None]:
+    def _connect(
+        self, socket_address: tuple[object, ...], seconds: float
+    ) -> Generator[int, None, None]:
         self.sock.setblocking(False)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         error = self.sock.connect_ex(socket_address)
@@ -154,6 +157,7 @@ class Connecting:
             secured = secure(self.sock, self._context, self._host)
             self.sock = secured
             yield from _tls_handshake(secured)
+            self.due = monotonic() + seconds  # giving up now would waste a busy node's handshake
         yield from self._greet_node()
 
     def _greet_node(self) -> Generator[int, None, None]:
