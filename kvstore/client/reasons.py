@@ -1,24 +1,35 @@
 """Turns a node's error into the reason code on which retries depend.
 
 Released nodes tell some errors apart only by their text, and released clients compare with those
-texts, so nodes keep them. `reason_of` is the only place where the retry logic reads a text.
+texts, so nodes keep them. This module is the only place where the retry logic reads a text.
 """
 
 from __future__ import annotations
 
+import re
 from enum import Enum, auto
 from typing import Final
 
 from kvstore.cluster.operations import (
+    EARLIER_RELEASE,
+    ENABLING,
+    LOCKED,
     NO_MEMBER,
     NODE_OVERLOADED,
+    PARTICIPANT,
     TOO_MANY_TRANSACTIONS,
     Code,
     Failed,
+    Result,
 )
 
 TRY_AGAIN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED, Code.DEADLINE, Code.UNKNOWN))
 """Codes of temporary failures, which are worth a retry."""
+
+_REASONS_OUTSIDE_NODE: Final = frozenset((LOCKED, PARTICIPANT, ENABLING, EARLIER_RELEASE))
+"""Reasons of failures that are not caused by the node that answers."""
+
+_QUEUE_WAIT: Final = re.compile(r"to wait ([0-9][0-9,]{0,10}) ms")
 
 
 class Reason(Enum):
@@ -56,3 +67,21 @@ def reason_of(failed: Failed) -> Reason:
     if text.startswith(TOO_MANY_TRANSACTIONS):
         return Reason.BACKLOG if text == TOO_MANY_TRANSACTIONS else Reason.BACKLOG_TIMEOUT
     return Reason.NOT_A_MEMBER if failed == NO_MEMBER else Reason.UNAVAILABLE
+
+
+def is_unserved(result: Result) -> bool:
+    """Whether an operation failed because the answering node reaches no primary with a quorum.
+
+    This happens, for example, when a network partition cuts that node off.
+    """
+    return (
+        type(result) is Failed
+        and result.code in (Code.UNAVAILABLE, Code.UNKNOWN)
+        and result.reason not in _REASONS_OUTSIDE_NODE
+    )
+
+
+def queue_wait_ms(refusal: Failed) -> int:
+    """Return the wait that a node's queue has named, or 0. It refuses any shorter timeout."""
+    found = _QUEUE_WAIT.search(refusal.detail)
+    return int(found[1].replace(",", "")) if found else 0

@@ -102,3 +102,12 @@ async def test_a_call_without_a_permit_does_not_make_the_client_avoid_a_node(db,
     with pytest.raises(Unavailable, match="calls under way"):
         await db.put("key", 1, timeout=0.1)
     assert not core.table.avoided
+
+
+async def test_a_write_is_not_sent_after_its_deadline(db, node):
+    put = asyncio.create_task(db.put("key", 1, timeout=1))
+    await asyncio.sleep(0)  # the request is queued, but not written
+    compute(2)
+    with pytest.raises(Unavailable, match="event loop was busy; nothing was written"):
+        await put
+    assert await db.get("key") == 0

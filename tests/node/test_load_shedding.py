@@ -51,7 +51,7 @@ def test_a_frame_that_is_no_request_is_not_refused_early(body: bytes) -> None:
 @given(st.lists(st.tuples(NUMBERS, st.integers(0, 40), st.sampled_from("ab")), max_size=5))
 def test_a_cheap_refusal_equals_the_encoded_response(asked: list[tuple[int, int, str]]) -> None:
     reasons = {name: Failed(Code.OVERLOADED, name, 50) for name in "ab"}
-    turning_away = LoadShedder(Admission(lambda: 0), lambda _: None)
+    turning_away = LoadShedder(Admission(lambda: 0), lambda _: None, now_ms=lambda: 0)
     for number, count, reason in asked:
         expected = Response(number, [reasons[reason]] * count, {})
         assert turning_away.answer(number, count, reasons[reason]) == encode_frame(expected)

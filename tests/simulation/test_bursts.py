@@ -103,10 +103,18 @@ def test_a_burst_finishes_across_a_restart(nodes):
     assert site.finish(burst).errors == []
 
 
-def test_a_burst_fails_if_fsyncs_count_as_queueing(monkeypatch):
+def test_a_burst_is_slow_if_fsyncs_count_as_queueing(monkeypatch):
+    def seconds():
+        site = Site(nodes=1)
+        site.set_sync_time(0.2)
+        tasks = []
+        for number in range(8):
+            tasks += site.start(f"client-{number}", 1_000, caller=site.another_caller())
+        return site.finish(tasks).longest_s
+
+    usual_s = seconds()
     planted_retries.fsyncs_count_as_queueing(monkeypatch)
-    site = Site(nodes=1)
-    assert site.finish(site.start_burst()).errors
+    assert seconds() > 1.3 * usual_s
 
 
 def test_a_burst_finishes_if_an_fsync_takes_longer_than_a_first_attempt():
@@ -206,11 +214,12 @@ def test_calls_leave_a_node_that_answers_only_a_few_of_them(monkeypatch):
 
 
 def calls_at_a_fault_after_an_overload(fault, nodes=3):
-    """Return new calls, which begin while the retry budget is still low."""
+    """Return new calls, which begin while permits are missing and the retry budget is low."""
     site = Site(nodes)
     site.start_burst(count=1_500)
     site.pass_time(1.5)
-    assert site.db._core._budget.credits < retry.CREDITS_MAX / 2
+    assert min(flow.permits.limit for flow in site.db._driver.transport._flows.values()) < 1_024
+    site.db._core._budget.credits = retry.CREDITS_MAX / 4
     site.set_sync_time(0.001)
     fault(site)
     tasks = []

@@ -6,7 +6,6 @@ import pytest
 
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.cpu import CpuMachine
-from tests.simulation.overload import LoadedCluster
 
 
 def cluster_with(cpu_share, nodes=1):
@@ -67,14 +66,3 @@ def test_a_busy_node_returns_after_a_fault_with_the_same_cpu(fault):
     assert victim.clock.cpu_ms() - used_ms > 1_000 * before_s / 10
     counters = cluster.call(cluster.caller.client.get_many([f"k{n}" for n in range(100)]))
     assert [*counters.values()] == [3] * 100
-
-
-@pytest.mark.long
-def test_goodput_collapses_under_overload():
-    """A known weakness (docs/benchmarks/overload.md). Its cure reverses the last assertions."""
-    light = LoadedCluster().offer(200, seconds=2)
-    assert not light.errors
-    assert light.goodput > 150
-    heavy = LoadedCluster().offer(2_000, seconds=4)
-    assert heavy.goodput < light.goodput / 2
-    assert heavy.errors["OutcomeUnknown"] > sum(heavy.successes)

@@ -37,6 +37,7 @@ from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.protocol import (
     PausedRead,
     Refused,
+    Request,
     Routes,
     Watched,
 )
@@ -90,6 +91,8 @@ class StreamConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
+        self._queued_writes: dict[int, int] = {}
+        """The index in `_out` of each request that writes, by frame id."""
         self._queued_at = 0.0
         """When the first frame of `_out` was queued."""
         self.is_full = False
@@ -223,6 +226,8 @@ class StreamConnection(asyncio.Protocol):
         if not self._out:
             self._queued_at = now
             self._loop.call_soon(self._flush)
+        if type(frame) is Request and frame.seen:
+            self._queued_writes[frame.id] = len(self._out)
         self._out.append(data)
         return future
 
@@ -364,12 +369,25 @@ class StreamConnection(asyncio.Protocol):
             return
         if (now := self._now()) - self._queued_at > FLUSH_DELAY_S_MAX:
             self._restart_timeouts(now)
+        if now >= self._timer_at:
+            self._drop_expired_writes(now)
+        self._queued_writes.clear()
         out = self._out
         self._out = []
         if self._transport is not None and not self.lost:
             data = out[0] if len(out) == 1 else b"".join(out)
             self._sending.written_bytes += len(data)
             self._transport.write(data)
+
+    def _drop_expired_writes(self, now: float) -> None:
+        """Fail the queued writes whose deadline has passed. Their outcome would be unknown."""
+        for number, index in self._queued_writes.items():
+            each = self._waiting.get(number)
+            if each is not None and each.deadline <= now and not each.answer.done():
+                del self._waiting[number]
+                self._out[index] = b""
+                detail = "the time ran out while this program's event loop was busy"
+                each.answer.set_result(NotSent(detail, at_client_limit=True))
 
     def _restart_timeouts(self, now: float) -> None:
         """Give the node its whole time for requests that a busy event loop sends only now."""

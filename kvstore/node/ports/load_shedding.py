@@ -10,20 +10,26 @@ A malformed request is not refused here; it is decoded like any other.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
+import asyncio
+from typing import TYPE_CHECKING, Annotated, Final, cast
 
 import msgspec
 
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
+from kvstore.cluster.operations import NODE_OVERLOADED, Code, Failed
+from kvstore.node.ports.quota import ROUND_S, Quota
+from kvstore.node.routing.admission import RETRY_MS_MIN
 from kvstore.wire.frames import LENGTH_BYTES
 from kvstore.wire.protocol import Request, Response, tag_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from kvstore.cluster.operations import Failed
     from kvstore.node.ports.connection import Connection
     from kvstore.node.routing.admission import Admission
+    from kvstore.wire.protocol import Frame, Hello
+
+_LACKS_CPU: Final = Failed(Code.OVERLOADED, f"{NODE_OVERLOADED}: it lacks CPU time", RETRY_MS_MIN)
 
 _TAG_INDEX: Final = 1
 """Position of the tag in a frame's body, after the array header."""
@@ -63,11 +69,17 @@ class LoadShedder:
     Args:
         admission: Decides which requests to refuse.
         on_refusal: Called with the kind of each refusal.
+        now_ms: Monotonic time in milliseconds.
     """
 
-    def __init__(self, admission: Admission, on_refusal: Callable[[str], None]) -> None:
+    def __init__(
+        self, admission: Admission, on_refusal: Callable[[str], None], now_ms: Callable[[], int]
+    ) -> None:
+        self._now_ms = now_ms
         self._admission = admission
         self._on_refusal = on_refusal
+        self.quota = Quota()
+        self._is_in_round = False
         self._refusal: Failed | None = None
         self._suffix = b""
         """The encoded response after its id, cached for requests with one operation."""
@@ -83,6 +95,30 @@ class LoadShedder:
         self._on_refusal("overloaded")
         connection.send_bytes_soon(self.answer(head.id, len(head.ops), refusal))
         return True
+
+    def within_quota(self, connection: Connection, frames: list[Frame]) -> list[Frame]:
+        """Refuse a client's requests beyond its quota in one write, and return the other frames."""
+        if not self._is_in_round:
+            self._begin_round()
+        now = self._now_ms() / 1_000
+        backs_off = cast("Hello", connection.peer).backs_off
+        admitted, refused = self.quota.split(connection, frames, now, backs_off=backs_off)
+        if refused:
+            for _ in refused:
+                self._on_refusal("overloaded")
+            answers = [self.answer(each.id, len(each.ops), _LACKS_CPU) for each in refused]
+            connection.send_bytes(b"".join(answers))
+        return admitted
+
+    def _begin_round(self) -> None:
+        self._is_in_round = True
+        self.quota.begin_round(self._now_ms() / 1_000)
+        asyncio.get_running_loop().call_later(ROUND_S, self._end_round)
+
+    def _end_round(self) -> None:
+        self._is_in_round = False
+        if self.quota.end_round(self._now_ms() / 1_000):
+            self._begin_round()
 
     def answer(self, request_id: int, operations: int, refusal: Failed) -> bytes:
         """Return an encoded `Response` in which every operation fails with ``refusal``.

@@ -1,0 +1,320 @@
+"""Sends the asyncio client's requests when their nodes have permits (`transport.permits`).
+
+A request that a busy node refuses was not executed. It pauses, and returns to its place in the
+line. It keeps its permit during the pause, so that a node which refuses everything gets few
+requests. A call whose time runs out in the line has written nothing.
+
+The requests of one exchange are sent or given up together, because a batch fails if one part does.
+The exchange waits only for its busiest node, and then takes the permits of the others even if they
+have none left.
+
+If a request fails at a node that has stopped serving, all calls leave that node's line. They then
+fail over together, and do not find out one by one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from enum import Enum, auto
+from itertools import count
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec.structs import replace
+
+from kvstore.client.exchange import NotSent, TimedOut
+from kvstore.client.reasons import Reason, is_unserved, queue_wait_ms, reason_of
+from kvstore.client.retry import ATTEMPT_S, REPLY_MARGIN_S_MAX, node_ms
+from kvstore.client.transport.permits import Permits, Priority, Ticket
+from kvstore.client.transport.queueing import IS_URGENT, AnswerTimes, sent_later
+from kvstore.cluster.operations import Code, Failed
+from kvstore.common.tasks import start_awaited
+from kvstore.wire.protocol import Request, Response
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from kvstore.client.exchange import Reply, Send
+
+    Delivery = asyncio.Future[Reply] | Coroutine[Any, Any, Reply]
+
+_LAST_WAIT: Final = ContextVar("last wait for a permit", default=(inf, inf))
+"""The deadline and the arrival time of this task's last call that waited. Its further requests have
+the same deadline, and keep that place in the line."""
+
+
+class _Wait(Enum):
+    """How a wait for a permit has ended."""
+
+    GRANTED = auto()
+    TIMED_OUT = auto()
+    NODE_FAILED = auto()
+
+
+class NodeFlow:
+    """The permits of one node, and what its recent answers have shown."""
+
+    def __init__(self, limit_max: int) -> None:
+        self.permits = Permits(limit_max)
+        self.answer_times = AnswerTimes()
+        self.answered_at = -inf
+        """When the node has last served or refused a request."""
+        self.refusal: Failed | None = None
+        self.waiters = 0
+        """An upper bound on the length of the line, which needs no Python call."""
+
+    def grant(self, now: float) -> None:
+        """Wake the calls for which permits are free."""
+        while tickets := self.permits.grant(now):
+            for ticket in tickets:
+                if ticket.waiter.done():  # cancelled or timed out
+                    self.permits.used -= ticket.requests
+                else:
+                    ticket.waiter.set_result(_Wait.GRANTED)
+
+    def note(self, reply: Reply, sent_at: float, now: float) -> Failed | None:
+        """Adjust the permits to a reply. Return the error if the node's queue has refused it."""
+        has_errors = isinstance(reply, Response) and Failed in map(type, reply.results)
+        if isinstance(reply, Response) and not (
+            has_errors and all(map(is_unserved, reply.results))
+        ):
+            self.answered_at = now
+            if has_errors and all(map(_is_refusal, reply.results)):
+                self.permits.note_refusal(now)
+                self.refusal = cast("Failed", reply.results[0])
+                return self.refusal
+            if self.waiters or self.permits.limit < self.permits.limit_max:
+                self.permits.note_success()
+                self.answer_times.note(now - sent_at)
+            return None
+        if isinstance(reply, TimedOut):
+            self.permits.note_timeout(now)
+        if isinstance(reply, NotSent):
+            has_failed = not reply.at_client_limit
+        else:
+            has_failed = now - max(self.answered_at, sent_at) >= ATTEMPT_S / 2
+        if has_failed:
+            for ticket in self.permits.line:
+                _end_wait(ticket.waiter, _Wait.NODE_FAILED)
+        return None
+
+    def no_permit(self, address: str, since: float) -> NotSent:
+        """Return the reply for a call that has waited in vain from the time `since` on."""
+        permits = self.permits
+        detail = (
+            f"this client has {permits.used:,} calls under way at {address}, which is the limit"
+        )
+        error = None
+        if self.refusal is not None and permits.limit < permits.limit_max:
+            error = self.refusal
+        elif self.answered_at > since:
+            error = Failed(Code.OVERLOADED, detail, retry_after_ms=int(1_000 * ATTEMPT_S))
+        return NotSent(error.detail if error else detail, at_client_limit=True, overload=error)
+
+
+class FlowControl(dict[tuple[str, bool], NodeFlow]):
+    """The `NodeFlow` for each pair of `Send.address` and `Send.waits_for_turn`.
+
+    Reads that wait for a turn have their own permits, or they could block the write that ends it.
+
+    Args:
+        limit_max: The initial and highest number of permits.
+        now: A monotonic clock in seconds.
+        is_shared: Whether all nodes share one set of permits.
+    """
+
+    def __init__(self, limit_max: int, now: Callable[[], float], *, is_shared: bool) -> None:
+        self._limit_max = limit_max
+        self._now = now
+        self._shared = NodeFlow(limit_max) if is_shared else None
+        self._numbers = count()
+        self.backs_off = False
+        """Whether refusals are handled here. Otherwise they are returned, and permits are fixed."""
+
+    def __missing__(self, key: tuple[str, bool]) -> NodeFlow:
+        return self.setdefault(key, self._shared or NodeFlow(self._limit_max))
+
+    async def exchange(
+        self,
+        sends: list[Send],
+        deadline: float,
+        deliver: Callable[[Send, float], Delivery],
+        refusal: Failed | None = None,
+    ) -> list[Reply]:
+        """Deliver frames once they have permits, and again for as long as nodes refuse them.
+
+        `refusal` says that the only frame was just refused, and hands over its permit.
+        """
+        began = self._now()
+        replies: list[Any] = [None] * len(sends)
+        flows = {}
+        """The node of each frame that still has to be sent, by index."""
+        must_wait = False
+        for index, send in enumerate(sends):
+            flow = flows[index] = self[send.address, send.waits_for_turn]
+            must_wait = must_wait or flow.permits.used + 1 > flow.permits.limit
+        refusals = {0: refusal} if refusal else {}
+        held = [*flows.values()] if refusal else []
+        now = began
+        try:
+            while flows:
+                due, limit = sends, deadline
+                if must_wait or refusals:
+                    end = _end_of_wait(sends, began, deadline)
+                    if refusals:
+                        pause_s = max(each.retry_after_ms for each in refusals.values()) / 1_000
+                        await asyncio.sleep(min(pause_s, REPLY_MARGIN_S_MAX, end - now))
+                    await self._acquire(sends, flows, replies, held, began, end)
+                    now = self._now()
+                    # No node was working during the wait, so an attempt's deadline is extended.
+                    limit = min(end, deadline + now - began)
+                    due = [
+                        _adjusted(sends[index], refusals.get(index), now - began, deadline - now)
+                        for index in flows
+                    ]
+                    refusals = {}
+                else:
+                    for flow in flows.values():
+                        flow.permits.used += 1
+                        held.append(flow)
+                if len(due) == 1:
+                    answers = [await deliver(due[0], limit)]
+                else:
+                    answers = await _deliver_all(due, limit, deliver)
+                sent_at = now
+                now = self._now()
+                for (index, flow), reply in zip([*flows.items()], answers, strict=True):
+                    replies[index] = reply
+                    is_noted = self.backs_off and type(sends[index].frame) is Request
+                    if is_noted and (refusal := flow.note(reply, sent_at, now)):
+                        refusals[index] = refusal
+                    else:
+                        del flows[index]
+        finally:
+            for flow in held:
+                flow.permits.used -= 1
+                if flow.waiters:
+                    flow.grant(self._now())
+        return replies
+
+    async def _acquire(
+        self,
+        sends: list[Send],
+        flows: dict[int, NodeFlow],
+        replies: list[Reply],
+        held: list[NodeFlow],
+        began: float,
+        end: float,
+    ) -> None:
+        """Replace the permits in `held` by one for each entry of `flows`.
+
+        A frame that cannot be sent is removed from `flows`, and gets its reply.
+        """
+        while flows:
+            first = max(flows, key=lambda index: _load(flows[index]))
+            busiest = flows[first]
+            address = sends[first].address
+            own = [index for index, flow in flows.items() if flow is busiest]
+            has_begun = len(flows) < len(sends) or any(send.settles for send in sends)
+            priority = Priority.URGENT if has_begun or IS_URGENT.get() else Priority.NORMAL
+            last_end, arrived_at = _LAST_WAIT.get()
+            if last_end != end:
+                arrived_at = began
+                _LAST_WAIT.set((end, began))
+            late_at = (self._now() + end) / 2
+            ticket = Ticket(priority, arrived_at, next(self._numbers), late_at, len(own))
+            result = await self._wait(busiest, ticket, held, end)
+            now = self._now()
+            is_too_late = now >= end or (
+                priority is Priority.NORMAL
+                and busiest.answer_times.is_too_late(sends[first], now - began, end - now)
+            )
+            if result is _Wait.NODE_FAILED:
+                for index in own:
+                    replies[index] = NotSent(f"{address} has not served earlier requests")
+                    del flows[index]
+            elif result is _Wait.TIMED_OUT or is_too_late:
+                for index in flows:
+                    replies[index] = busiest.no_permit(address, began)
+                flows.clear()
+            else:
+                for flow in flows.values():
+                    if flow is not busiest:
+                        flow.permits.used += 1
+                        held.append(flow)
+                return
+
+    async def _wait(
+        self, flow: NodeFlow, ticket: Ticket, held: list[NodeFlow], end: float
+    ) -> _Wait:
+        """Join a line, release the permits in `held`, and add those that are granted by `end`."""
+        loop = asyncio.get_running_loop()
+        now = self._now()
+        waiter: asyncio.Future[_Wait] = loop.create_future()
+        ticket.waiter = waiter
+        flow.permits.line.add(ticket)
+        flow.waiters += 1
+        while held:
+            released = held.pop()
+            released.permits.used -= 1
+            released.grant(now)
+        flow.grant(now)
+        timer = loop.call_later(max(0.0, end - now), _end_wait, waiter, _Wait.TIMED_OUT)
+        try:
+            return await waiter
+        finally:
+            timer.cancel()
+            flow.waiters -= 1
+            if waiter.done() and not waiter.cancelled() and waiter.result() is _Wait.GRANTED:
+                held += [flow] * ticket.requests  # also if the task was cancelled meanwhile
+            else:
+                flow.permits.line.discard(ticket)
+
+
+def _is_refusal(result: object) -> bool:
+    return type(result) is Failed and reason_of(result) is Reason.NODE_QUEUE
+
+
+def _load(flow: NodeFlow) -> float:
+    return (flow.permits.used + flow.waiters + 1) / flow.permits.limit
+
+
+def _end_wait(waiter: asyncio.Future[_Wait], result: _Wait) -> None:
+    if not waiter.done():
+        waiter.set_result(result)
+
+
+def _end_of_wait(sends: list[Send], began: float, deadline: float) -> float:
+    """Return the deadline of the whole call; `deadline` may be that of just one attempt."""
+    left_ms = [send.frame.timeout_ms for send in sends if isinstance(send.frame, Request)]
+    return max(deadline, began + max(left_ms, default=0) / 1_000)
+
+
+def _adjusted(send: Send, refusal: Failed | None, waited_s: float, left_s: float) -> Send:
+    """Return a frame with a timeout that fits the call's time, and the queue of its node."""
+    send = sent_later(send, waited_s, left_s)
+    if refusal is None or not isinstance(send.frame, Request):
+        return send
+    needed_ms = node_ms(left_s, 2 * queue_wait_ms(refusal) / 1_000)
+    timeout_ms = max(send.frame.timeout_ms, needed_ms)
+    return replace(send, frame=replace(send.frame, timeout_ms=timeout_ms))
+
+
+async def _deliver_all(
+    sends: list[Send], deadline: float, deliver: Callable[[Send, float], Delivery]
+) -> list[Reply]:
+    """Deliver frames concurrently. Where connections exist, all are queued before any wait."""
+    deliveries: list[asyncio.Future[Reply]] = []
+    replies: list[Reply] = []
+    try:
+        for send in sends:
+            delivery = deliver(send, deadline)
+            is_queued = isinstance(delivery, asyncio.Future)
+            deliveries.append(delivery if is_queued else start_awaited(delivery))  # type: ignore[arg-type]
+        for delivery in deliveries:
+            replies.append(await delivery)  # noqa: PERF401 (a comprehension adds Python calls)
+        return replies
+    finally:
+        for delivery in deliveries:
+            delivery.cancel()

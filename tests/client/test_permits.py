@@ -1,0 +1,63 @@
+"""The rules of the asyncio client's permits, as tables."""
+
+import pytest
+
+from kvstore.client.reasons import queue_wait_ms
+from kvstore.client.transport.permits import Permits, Priority, Ticket
+from kvstore.node.routing.admission import Admission
+
+URGENT, NORMAL = Priority.URGENT, Priority.NORMAL
+
+
+@pytest.mark.parametrize(
+    ("used", "events", "seconds_later", "limit"),
+    [
+        (100, "success", 0, 1_024),
+        (100, "refusal", 0, 99),
+        (100, "refusal timeout refusal", 0, 97),
+        (100, "refusal success success success success", 0, 100),
+        (1, "refusal refusal", 0, 1),
+        (1, "timeout", 0, 16),
+        (1, "refusal timeout", 0, 1),
+        (1, "refusal", 0.9, 1),
+        (1, "refusal", 1.3, 4),
+        (1, "refusal", 1e9, 1_024),
+    ],
+)
+def test_the_number_of_permits(used, events, seconds_later, limit):
+    permits = Permits(1_024)
+    permits.used = used
+    for event in events.split():
+        if event == "success":
+            permits.note_success()
+        else:
+            getattr(permits, f"note_{event}")(now=0)
+    permits.grant(seconds_later)
+    assert permits.limit == limit
+
+
+@pytest.mark.parametrize(
+    ("is_reduced", "waiting", "order"),
+    [  # a waiting call has a priority, its time of arrival, and the time at which it is late
+        (True, [(NORMAL, 2, 11), (NORMAL, 1, 99), (NORMAL, 2, 11)], [1, 0, 2]),
+        (True, [(NORMAL, 1, 11), (URGENT, 2, 9)], [1, 0]),
+        (True, [(NORMAL, 1, 9), (NORMAL, 2, 8), (NORMAL, 3, 11)], [2, 0, 1]),
+        (False, [(NORMAL, 1, 9), (NORMAL, 2, 8), (NORMAL, 3, 11)], [0, 1, 2]),
+    ],
+)
+def test_the_order_of_the_line(is_reduced, waiting, order):
+    permits = Permits(2 if is_reduced else 1)
+    if is_reduced:
+        permits.note_refusal(now=10)
+    for number, (priority, arrived_at, late_at) in enumerate(waiting):
+        permits.line.add(Ticket(priority, arrived_at, number, late_at, requests=3))
+    for number in order:
+        assert [ticket.number for ticket in permits.grant(now=10)] == [number]
+        assert permits.used == 3
+        permits.used = 0
+
+
+def test_the_client_reads_the_wait_in_the_refusal_of_a_queue():
+    admission = Admission(lambda: 0)
+    admission.wait_ms = 1_234
+    assert queue_wait_ms(admission._new_overload_error()) == 1_234

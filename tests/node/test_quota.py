@@ -1,0 +1,112 @@
+"""The rules of a node's quota, as tables."""
+
+from math import inf
+
+import pytest
+
+from kvstore.cluster.operations import Delete, Get
+from kvstore.node.ports.quota import ADVICE_FOR_S, DEBT_ROUNDS_MAX, Quota
+from kvstore.wire.protocol import Request, RouteQuery
+
+
+def request(operations=1, *, writes=True, retry=False, system=False):
+    return Request(
+        id=1,
+        client=1,
+        number=1,
+        retry=retry,
+        timeout_ms=500,
+        hops=0,
+        ops=[Delete(b"k") if writes else Get(b"k")] * operations,
+        seen=[b""] * operations if writes else [],
+        system=system,
+    )
+
+
+class Rounds:
+    def __init__(self, operations=inf):
+        self.quota = Quota()
+        self.quota.operations = operations
+        self.now = 0.0
+
+    def admitted(self, frames, *, backs_off=True):
+        connection = backs_off
+        admitted, refused = self.quota.split(connection, frames, self.now, backs_off=backs_off)
+        assert len(admitted) + len(refused) == len(frames)
+        return len(admitted)
+
+    def work(self, *steps_s):
+        for step_s in steps_s:
+            self.now += step_s
+            self.admitted([])
+
+    def end(self, *steps_s):
+        self.work(*steps_s)
+        self.quota.end_round(self.now)
+        self.quota.begin_round(self.now)
+
+
+@pytest.mark.parametrize(
+    ("before", "steps_s", "after"),
+    [
+        (inf, [0.05], inf),
+        (inf, [5], inf),  # one pause
+        (inf, [0.15, 0.15], 50),
+        (1_000, [0.3], 50),
+        (40, [0.3], 20),
+        (40, [0.15], 40),
+        (40, [0.05], 50),
+        (3, [0.45], 2),
+        (1e6, [0.05], inf),
+    ],
+)
+def test_the_quota_after_a_round_with_100_requests(before, steps_s, after):
+    rounds = Rounds(before)
+    rounds.admitted([request()] * 100)
+    rounds.end(*steps_s)
+    assert rounds.quota.operations == pytest.approx(after)
+
+
+@pytest.mark.parametrize(
+    ("frame", "backs_off", "busy_s", "admitted"),
+    [
+        (request(), True, 0, 10),
+        (request(writes=False), True, 0, 10),
+        (request(retry=True), True, 0, 20),
+        (request(4), True, 0, 3),
+        (request(1_000), True, 0, 1),
+        (request(), True, 0.2, 2),
+        (request(system=True), True, 2, 100),
+        (RouteQuery(1), True, 2, 100),
+        (request(), False, 0.4, 100),
+        (request(), False, 2, 2),
+        (request(writes=False), False, 2, 100),
+    ],
+)
+def test_how_many_of_100_frames_a_quota_of_10_admits(frame, backs_off, busy_s, admitted):
+    rounds = Rounds(10)
+    rounds.work(*[0.05] * round(busy_s / 0.05))
+    assert rounds.admitted([frame] * 100, backs_off=backs_off) == admitted
+    assert rounds.quota.refusals_total == 100 - admitted
+    assert bool(rounds.quota.advice(rounds.now)) == (admitted < 100)
+    assert not rounds.quota.advice(rounds.now + 2 * ADVICE_FOR_S)
+
+
+@pytest.mark.parametrize(("operations", "refusals"), [(35, 2), (10_000, DEBT_ROUNDS_MAX)])
+def test_a_large_batch_delays_further_batches_but_no_single_operation(operations, refusals):
+    rounds = Rounds(10)
+    rounds.admitted([request(operations)])
+    refused = 0
+    rounds.end(0.15)
+    while not rounds.admitted([request(2)]):
+        assert rounds.admitted([request()])
+        refused += 1
+        rounds.end(0.15)
+    assert refused == pytest.approx(refusals, rel=0.1)
+
+
+def test_a_client_that_backs_off_may_send_as_much_as_one_that_does_not():
+    rounds = Rounds(10)
+    rounds.admitted([request()] * 60, backs_off=False)
+    rounds.end(0.3)
+    assert rounds.admitted([request()] * 100) == 60
