@@ -28,6 +28,7 @@ class Rounds:
         self.quota = Quota()
         self.quota.operations = operations
         self.now = 0.0
+        self.quota.begin_round(self.now)
 
     def admitted(self, frames, *, backs_off=True):
         connection = backs_off
@@ -78,9 +79,7 @@ def test_the_quota_after_a_round_with_100_requests(before, steps_s, after):
         (request(), True, 0.2, 2),
         (request(system=True), True, 2, 100),
         (RouteQuery(1), True, 2, 100),
-        (request(), False, 0.4, 100),
-        (request(), False, 2, 2),
-        (request(writes=False), False, 2, 100),
+        (request(), False, 2, 100),
     ],
 )
 def test_how_many_of_100_frames_a_quota_of_10_admits(frame, backs_off, busy_s, admitted):

@@ -93,10 +93,12 @@ class NodeFlow:
         if isinstance(reply, NotSent):
             has_failed = not reply.at_client_limit
         else:
-            has_failed = now - max(self.answered_at, sent_at) >= ATTEMPT_S / 2
+            has_waited = now - sent_at >= ATTEMPT_S / 2  # a quick error may concern only its slot
+            has_failed = has_waited and now - self.answered_at >= ATTEMPT_S
         if has_failed:
             for ticket in self.permits.line:
                 _end_wait(ticket.waiter, _Wait.NODE_FAILED)
+            self.permits.line.clear()
         return None
 
     def no_permit(self, address: str, since: float) -> NotSent:

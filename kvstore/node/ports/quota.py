@@ -9,8 +9,9 @@ After each round, the quota is multiplied by `TARGET_S` over the round's duratio
 has no quota. Requests beyond it are refused, and their client sends fewer
 (`kvstore.client.transport.permits`).
 
-Clients that do not back off turn refusals into failed calls. So the quota applies to them only
-after a round of `SEVERE_S`, and until then other clients may send as many requests as they do.
+Clients that do not back off turn refusals into failed calls, so they are exempt. The quota is never
+below the number of requests that one of them has recently sent in a round. Otherwise they would
+crowd the others out.
 
 There is no I/O and no clock here; `ports.load_shedding` has the timer and sends the refusals.
 """
@@ -35,15 +36,14 @@ process, and three such rounds fit into a first attempt."""
 PAUSE_S_MAX: Final = 0.09
 """A single pause, such as a garbage collection, counts for at most this, and so starts no quota."""
 
-SEVERE_S: Final = 0.5
-SEVERE_FOR_S: Final = 1.0
-"""How long the quota applies to all clients after a round of `SEVERE_S`, or after the last refusal
-of a client that does not back off."""
-
 QUOTA_MIN: Final = 2
 """With fewer operations, the system calls for a connection would take most of the time."""
 
 INCREASE_FACTOR: Final = 1.25
+
+PEAK_HALF_LIFE_S: Final = 1.0
+"""How long a round's highest use is remembered. Requests arrive unevenly, and much of their work
+falls into later rounds."""
 
 DEBT_ROUNDS_MAX: Final = 10
 """A batch may exceed the quota. The excess counts against at most this many further rounds."""
@@ -63,11 +63,12 @@ class Quota:
         """The operations of this round, by connection and by whether they came in batches. So the
         excess of a batch delays no single operation, such as the renewal of a lock."""
         self._exempt_requests: dict[object, int] = {}
-        self._debtors: set[object] = set()
-        self._began_at = 0.0
+        self._most_used = 0.0
+        self._most_exempt = 0.0
+        """The highest values of those two in recent rounds."""
+        self._began_at = -inf
         self._checked_at = 0.0
         self._busy_s = 0.0
-        self._severe_until = -inf
 
     def advice(self, now: float) -> list[str]:
         """Return what `kvstore status` says about this node's CPU time."""
@@ -77,6 +78,9 @@ class Quota:
 
     def begin_round(self, now: float) -> None:
         """Begin to measure a round. Call `end_round` when its timer fires."""
+        decay = 0.5 ** ((now - self._began_at) / PEAK_HALF_LIFE_S)
+        self._most_used *= decay
+        self._most_exempt *= decay
         self._began_at = now
         self._checked_at = now
         self._busy_s = 0.0
@@ -89,17 +93,15 @@ class Quota:
         Retries get twice the quota, because they settle unknown outcomes.
         """
         self._measure(now)
-        quota = self.operations if self._busy_s < TARGET_S else QUOTA_MIN
-        if now >= self._severe_until and not backs_off:
+        if not backs_off:
             exempt = self._exempt_requests
             exempt[connection] = exempt.get(connection, 0) + len(frames)
-            quota = inf
-        if backs_off:
-            self._debtors.add(connection)
+            return frames, []
+        quota = self.operations if self._busy_s < TARGET_S else max(QUOTA_MIN, self._most_exempt)
         admitted: list[Frame] = []
         refused: list[Request] = []
         for frame in frames:
-            if type(frame) is Request and (backs_off or frame.seen) and not frame.system:
+            if type(frame) is Request and not frame.system:
                 account = connection, len(frame.ops) > 1
                 used = self._used.get(account, 0)
                 if used >= (2 * quota if frame.retry else quota):
@@ -110,33 +112,28 @@ class Quota:
         if refused:
             self.refusals_total += len(refused)
             self._refused_at = now
-            if not backs_off:
-                self._severe_until = now + SEVERE_FOR_S
         return admitted, refused
 
     def end_round(self, now: float) -> bool:
         """Adjust the quota to the round's duration. Return whether to begin the next one now."""
         self._measure(now)
         took_s = max(now - self._began_at, ROUND_S)
-        most = max(self._used.values(), default=0)
+        had_requests = bool(self._used)
+        self._most_used = max([self._most_used, *self._used.values()])
+        self._most_exempt = max([self._most_exempt, *self._exempt_requests.values()])
         paid = self.operations
-        if most and (took_s if paid < inf else self._busy_s) > TARGET_S:
-            paid = min(paid, most)  # an unused quota limits nothing
-        quota = max(QUOTA_MIN, paid * min(TARGET_S / took_s, INCREASE_FACTOR))
-        if now >= self._severe_until:
-            quota = max([quota, *self._exempt_requests.values()])
+        if had_requests and (took_s if paid < inf else self._busy_s) > TARGET_S:
+            paid = min(paid, self._most_used)  # an unused quota limits nothing
+        quota = max(QUOTA_MIN, self._most_exempt, paid * min(TARGET_S / took_s, INCREASE_FACTOR))
         self.operations = quota if quota < OPERATIONS_MAX else inf
         self._used = {
-            account: min(used - paid, DEBT_ROUNDS_MAX * quota)
-            for account, used in self._used.items()
-            if used > paid and account[1] and account[0] in self._debtors
+            (connection, in_batches): min(used - paid, DEBT_ROUNDS_MAX * quota)
+            for (connection, in_batches), used in self._used.items()
+            if in_batches and used > paid
         }
-        self._debtors = {connection for connection, _ in self._used}
         self._exempt_requests = {}
-        return bool(most) or self.operations < inf
+        return had_requests or self.operations < inf
 
     def _measure(self, now: float) -> None:
         self._busy_s += min(now - self._checked_at, PAUSE_S_MAX)
         self._checked_at = now
-        if self._busy_s >= SEVERE_S:
-            self._severe_until = now + SEVERE_FOR_S
