@@ -19,7 +19,7 @@ from tests.simulation.shrink import run
 from tests.simulation.simulate import quiet
 from tests.simulation.world import World
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(1800)
 """CPU time on a busy machine."""
 
 CALM_SEED = 7

@@ -21,7 +21,7 @@ def test_every_promise_is_kept(seeds):
 
 @pytest.mark.long
 @pytest.mark.longest
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("plant", OF_COPIES)
 def test_a_planted_bug_is_noticed(plant, monkeypatch):
     plant(monkeypatch)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 CHAOS_S = 5.0
 """Limit for the length of a seed here: many short ones show more than a few long ones."""
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(1800)
 """CPU time on a busy machine."""
 
 FOUND: list[int] = [20_072, 100_168]

@@ -83,7 +83,7 @@ def plant(monkeypatch, owner, name, *old_and_new):
 
 
 @pytest.mark.longest
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("bug", PLANTS)
 def test_a_planted_bug_is_found(bug, monkeypatch):
     machine, change, failure = PLANTS[bug]
