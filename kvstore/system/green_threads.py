@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
@@ -16,5 +17,9 @@ def call_on_native_thread(function: Callable[[], T]) -> T:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return function()
-    result: T = sys.modules["gevent"].get_hub().threadpool.apply(function)
+    pool = import_module("gevent.threadpool").ThreadPool(1)  # the program may fill the hub's pool
+    try:
+        result: T = pool.apply(function)
+    finally:
+        pool.kill()
     return result

@@ -23,11 +23,12 @@ with kvstore.open(sys.argv[1]) as db:
 
 BACKGROUND_SYNC = """
 from gevent import monkey; monkey.patch_all()
-import sys, threading, time, kvstore
+import gevent, sys, threading, time, kvstore
 from kvstore.storage.rocksdb import RocksEngine
 threads, sync = [], RocksEngine.sync_and_mark
 with kvstore.open(sys.argv[1], durability="os") as db:
     RocksEngine.sync_and_mark = lambda self: threads.append(threading.get_native_id()) or sync(self)
+    gevent.get_hub().threadpool.maxsize = 0  # as if the program used all its threads
     db.put("a", 1)
     while not threads:
         time.sleep(0.01)
