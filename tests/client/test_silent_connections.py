@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import ExitStack
+from math import inf
 
 import pytest
 
@@ -85,3 +86,29 @@ def test_a_new_client_does_not_wait_for_silent_addresses(
         ]
         addresses = [f"{host}:{port}" for host, port in silent] + node.addresses
         assert not getattr(connect(f"kv://{','.join(addresses)}"), call)("absent")
+
+
+@pytest.fixture
+def answered_long_ago(node):
+    """A blocking transport, and its pool whose connection has an unread answer to a probe."""
+    with kvstore.connect(node.url, timeout=WAIT_S) as db:
+        db.put("count", 1)
+        transport = db._driver.transport
+        transport._probe_idle_connections(since=inf)
+        (pool,) = transport._pools.values()
+        assert pool.silent[0].readable.poll(1_000 * WAIT_S)
+        yield transport, pool
+
+
+def test_an_old_answer_does_not_hide_that_the_node_has_closed(node, answered_long_ago):
+    _, pool = answered_long_ago
+    node.close_connections(0)
+    assert not pool.silent[0].drop_late_answers()
+
+
+def test_an_old_answer_does_not_count_after_the_next_silence(node, answered_long_ago):
+    transport, pool = answered_long_ago
+    for service in node._open[0]:
+        service.on_frame = lambda _: None
+    transport._probe_idle_connections(since=inf)
+    assert not pool.silent[0].drop_late_answers()
