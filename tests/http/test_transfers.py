@@ -4,6 +4,7 @@ import asyncio
 import os
 import random
 import socket
+import tracemalloc
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 
 import pytest
@@ -148,3 +149,25 @@ async def test_a_large_response_that_is_not_read_keeps_the_budget():
         await until(lambda: http.app.context.spool.file_bytes, "the file has the response")
         for _ in range(2):
             assert (await connection.answer()).body == DATA[:PART_BYTES]
+
+
+async def test_a_response_that_waits_for_the_file_is_in_memory_only_once(monkeypatch):
+    waiting = []
+
+    async def never_stored(spool, data):
+        waiting.append(len(data))
+        await asyncio.Event().wait()
+
+    async with serving_value(0) as http, http.connect() as connection:
+        await http.ask("PUT", "/v1/kv/k", DATA[:PART_BYTES])
+        monkeypatch.setattr(Spool, "store", never_stored)
+        # A thread would keep the body until it is scheduled again.
+        monkeypatch.setattr("kvstore.http.context.OFFLOAD_BYTES_MIN", 2 * PART_BYTES)
+        tracemalloc.start()
+        try:
+            await connection.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: a\r\n\r\n")
+            await until(lambda: waiting, "the response waits")
+            allocated, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert waiting[0] < allocated < 1.9 * waiting[0]
