@@ -150,6 +150,8 @@ class RetryPolicy:
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self._chance)
         if isinstance(failure, NotSent) and failure.at_client_limit:
             run.due = now + RESERVE_S  # it has waited until too little time was left
+            if failure.overload is not None:
+                run.asked = NOBODY  # another node would only forward it to the busy one
         run.attempts += 1
 
     def after_stale_position(self, run: Run, now: float) -> None:

@@ -17,7 +17,8 @@ URGENT, NORMAL = Priority.URGENT, Priority.NORMAL
         (100, "refusal timeout refusal", 0, 97),
         (100, "refusal success success success success", 0, 100),
         (1, "refusal refusal", 0, 1),
-        (1, "timeout", 0, 16),
+        (1, "timeout", 0, 512),
+        (1, 10 * "timeout ", 0, 16),
         (1, "refusal timeout", 0, 1),
         (1, "refusal", 0.9, 1),
         (1, "refusal", 1.3, 4),
@@ -40,7 +41,7 @@ def test_the_number_of_permits(used, events, seconds_later, limit):
     ("is_reduced", "waiting", "order"),
     [  # a waiting call has a priority, its time of arrival, and the time at which it is late
         (True, [(NORMAL, 2, 11), (NORMAL, 1, 99), (NORMAL, 2, 11)], [1, 0, 2]),
-        (True, [(NORMAL, 1, 11), (URGENT, 2, 9)], [1, 0]),
+        (True, [(NORMAL, 1, 11), (Priority.BEGUN, 2, 9), (URGENT, 3, 9)], [2, 1, 0]),
         (True, [(NORMAL, 1, 9), (NORMAL, 2, 8), (NORMAL, 3, 11)], [2, 0, 1]),
         (False, [(NORMAL, 1, 9), (NORMAL, 2, 8), (NORMAL, 3, 11)], [0, 1, 2]),
     ],

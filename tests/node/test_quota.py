@@ -109,3 +109,10 @@ def test_a_client_that_backs_off_may_send_as_much_as_one_that_does_not():
     rounds.admitted([request()] * 60, backs_off=False)
     rounds.end(0.3)
     assert rounds.admitted([request()] * 100) == 60
+
+
+def test_postponed_requests_count_only_once():
+    rounds = Rounds(10)
+    rounds.admitted([request()] * 10)
+    rounds.quota.refund(True, [request()] * 6)
+    assert rounds.admitted([request()] * 10) == 6

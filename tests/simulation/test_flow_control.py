@@ -130,3 +130,29 @@ def test_a_lock_outlasts_a_burst_of_its_client(monkeypatch, skips_the_line):
     task = site.caller.process.spawn(is_held_afterwards())
     site.pass_time(15)
     assert task.result() == skips_the_line
+
+
+def test_a_refused_part_of_a_batch_does_not_hold_up_the_retry_of_another(refusing):
+    process = refusing.caller.process
+    refusing.set_sync_time(0.1)
+    task = process.spawn(refusing.db.put_many({f"batch:{n}": n for n in range(30)}, timeout=5))
+    refusing.pass_time(0.05)
+    connections = refusing.db._driver.transport._connections
+    process.run_within(lambda: connections[min(connections)].close("reset"))
+    refusing.pass_time(5.1)
+    assert {*map(type, task.exception().errors.values())} == {Overloaded}
+
+
+def test_a_call_with_too_short_a_timeout_takes_no_permit_away():
+    site = Site(nodes=1)
+    site.caller.process.network.delay_seconds = 0.05
+    assert site.finish(site.start("hasty", 1, timeout=0.01)).errors
+    assert site.finish(site.start("many", 1_000)).longest_s < 0.2
+
+
+def test_permits_return_while_slow_requests_hold_all_of_them():
+    site = Site(nodes=1)
+    (flow,) = site.db._driver.transport._flows.values()
+    flow.permits.used = 8
+    flow.permits.note_refusal(site.caller.process.time())
+    assert site.finish(site.start("waiting", 1, timeout=2)).errors == []

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from kvstore.client.exchange import NotSent, TimedOut
-from kvstore.client.reasons import Reason, is_unserved, queue_wait_ms, reason_of
+from kvstore.client.exchange import Failure, NotSent, TimedOut
+from kvstore.client.reasons import TRY_AGAIN, Reason, is_unserved, queue_wait_ms, reason_of
 from kvstore.client.retry import ATTEMPT_S, REPLY_MARGIN_S_MAX, node_ms
-from kvstore.client.transport.permits import Permits, Priority, Ticket
+from kvstore.client.transport.permits import DOUBLING_S, Permits, Priority, Ticket
 from kvstore.client.transport.queueing import IS_URGENT, AnswerTimes, sent_later
-from kvstore.cluster.operations import Code, Failed
+from kvstore.cluster.operations import Code, Failed, Stale
 from kvstore.common.tasks import start_awaited
 from kvstore.wire.protocol import Request, Response
 
@@ -55,7 +55,9 @@ class _Wait(Enum):
 class NodeFlow:
     """The permits of one node, and what its recent answers have shown."""
 
-    def __init__(self, limit_max: int) -> None:
+    def __init__(self, limit_max: int, now: Callable[[], float]) -> None:
+        self._now = now
+        self._has_timer = False
         self.permits = Permits(limit_max)
         self.answer_times = AnswerTimes()
         self.answered_at = -inf
@@ -64,14 +66,22 @@ class NodeFlow:
         self.waiters = 0
         """An upper bound on the length of the line, which needs no Python call."""
 
-    def grant(self, now: float) -> None:
+    def grant(self) -> None:
         """Wake the calls for which permits are free."""
-        while tickets := self.permits.grant(now):
+        while tickets := self.permits.grant(self._now()):
             for ticket in tickets:
                 if ticket.waiter.done():  # cancelled or timed out
                     self.permits.used -= ticket.requests
                 else:
                     ticket.waiter.set_result(_Wait.GRANTED)
+        is_reduced = self.permits.limit < self.permits.limit_max
+        if is_reduced and not self._has_timer and self.permits.line:
+            self._has_timer = True
+            self.permits.line[0].waiter.get_loop().call_later(DOUBLING_S, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._has_timer = False
+        self.grant()
 
     def note(self, reply: Reply, sent_at: float, now: float) -> Failed | None:
         """Adjust the permits to a reply. Return the error if the node's queue has refused it."""
@@ -88,7 +98,7 @@ class NodeFlow:
                 self.permits.note_success()
                 self.answer_times.note(now - sent_at)
             return None
-        if isinstance(reply, TimedOut):
+        if isinstance(reply, TimedOut) and now - sent_at > ATTEMPT_S:  # not just a short deadline
             self.permits.note_timeout(now)
         if isinstance(reply, NotSent):
             has_failed = not reply.at_client_limit
@@ -129,13 +139,13 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
     def __init__(self, limit_max: int, now: Callable[[], float], *, is_shared: bool) -> None:
         self._limit_max = limit_max
         self._now = now
-        self._shared = NodeFlow(limit_max) if is_shared else None
+        self._shared = NodeFlow(limit_max, now) if is_shared else None
         self._numbers = count()
         self.backs_off = False
         """Whether refusals are handled here. Otherwise they are returned, and permits are fixed."""
 
     def __missing__(self, key: tuple[str, bool]) -> NodeFlow:
-        return self.setdefault(key, self._shared or NodeFlow(self._limit_max))
+        return self.setdefault(key, self._shared or NodeFlow(self._limit_max, self._now))
 
     async def exchange(
         self,
@@ -193,11 +203,16 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
                         refusals[index] = refusal
                     else:
                         del flows[index]
+                if refusals and sum(map(_needs_retry, replies)) > len(refusals):
+                    # Only the caller can retry the other frames, so do not keep it waiting.
+                    for index, flow in flows.items():
+                        replies[index] = flow.no_permit(sends[index].address, began)
+                    break
         finally:
             for flow in held:
                 flow.permits.used -= 1
                 if flow.waiters:
-                    flow.grant(self._now())
+                    flow.grant()
         return replies
 
     async def _acquire(
@@ -219,7 +234,9 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
             address = sends[first].address
             own = [index for index, flow in flows.items() if flow is busiest]
             has_begun = len(flows) < len(sends) or any(send.settles for send in sends)
-            priority = Priority.URGENT if has_begun or IS_URGENT.get() else Priority.NORMAL
+            priority = Priority.BEGUN if has_begun else Priority.NORMAL
+            if IS_URGENT.get():
+                priority = Priority.URGENT
             last_end, arrived_at = _LAST_WAIT.get()
             if last_end != end:
                 arrived_at = began
@@ -260,8 +277,8 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
         while held:
             released = held.pop()
             released.permits.used -= 1
-            released.grant(now)
-        flow.grant(now)
+            released.grant()
+        flow.grant()
         timer = loop.call_later(max(0.0, end - now), _end_wait, waiter, _Wait.TIMED_OUT)
         try:
             return await waiter
@@ -276,6 +293,15 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
 
 def _is_refusal(result: object) -> bool:
     return type(result) is Failed and reason_of(result) is Reason.NODE_QUEUE
+
+
+def _needs_retry(reply: Reply) -> bool:
+    if not isinstance(reply, Response):
+        return isinstance(reply, Failure)
+    return any(
+        type(each) is Stale or (type(each) is Failed and each.code in TRY_AGAIN)
+        for each in reply.results
+    )
 
 
 def _load(flow: NodeFlow) -> float:

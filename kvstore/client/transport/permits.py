@@ -35,8 +35,11 @@ class Priority(IntEnum):
     """The classes of waiting calls; the lowest value goes first."""
 
     URGENT = 0
-    NORMAL = 1
-    LATE = 2
+    """Keeps or releases a lock or a job."""
+    BEGUN = 1
+    """Has an unknown outcome so far, or is the rest of a batch."""
+    NORMAL = 2
+    LATE = 3
 
 
 class Ticket(msgspec.Struct, order=True):
@@ -71,7 +74,8 @@ class Permits:
 
     def note_timeout(self, now: float) -> None:
         """Account for a request without an answer, which still holds its permit."""
-        self._take_away(now, leaving=min(self.limit, PERMITS_AFTER_TIMEOUT_MIN))
+        least = min(self.limit, PERMITS_AFTER_TIMEOUT_MIN)
+        self._take_away(now, leaving=max(least, self.limit / 2))  # it may be a single lost packet
 
     def _take_away(self, now: float, leaving: float) -> None:
         self.limit = max(leaving, min(self.limit, self.used) - 1)  # unused permits limit nothing

@@ -114,6 +114,15 @@ class Quota:
             self._refused_at = now
         return admitted, refused
 
+    def refund(self, connection: object, frames: list[Frame]) -> None:
+        """Stop counting frames that were just admitted, but are postponed to a later `split`."""
+        if connection in self._exempt_requests:
+            self._exempt_requests[connection] -= len(frames)
+            return
+        for frame in frames:
+            if type(frame) is Request and not frame.system:
+                self._used[connection, len(frame.ops) > 1] -= len(frame.ops)
+
     def end_round(self, now: float) -> bool:
         """Adjust the quota to the round's duration. Return whether to begin the next one now."""
         self._measure(now)
