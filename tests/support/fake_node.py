@@ -124,6 +124,7 @@ class FakeNode(DictStore):
 
     def __init__(self, slot_count: int = 64, now_ms: Callable[[], int] = lambda: 1_000) -> None:
         super().__init__(slot_count, BALLOT, now_ms)
+        self.security = NodeSecurity()
         self.requests: list[Request] = []
         self.fail: Callable[[Operation], Result | None] = lambda op: None
         self.ready = True
@@ -143,7 +144,6 @@ class FakeNode(DictStore):
 
     dialler = Dialler()
     history = History(SystemClock(), lambda: None, dict, list)
-    security = NodeSecurity()
 
     @property
     def topology(self) -> Topology:
