@@ -204,6 +204,10 @@ def create_certificate(
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = _builder(name, signer.subject, key.public_key(), days)
     if hosts:
+        # nginx verifies all nodes against one name. A CA with name constraints may forbid ours.
+        is_constrained = any(isinstance(e.value, x509.NameConstraints) for e in signer.extensions)
+        if common_name == NODE_NAME and NODE_NAME not in hosts and not is_constrained:
+            hosts = (*hosts, NODE_NAME)
         purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = builder.add_extension(
             x509.SubjectAlternativeName([_general_name(host) for host in hosts]), critical=False
@@ -361,6 +365,8 @@ def _shown(file: Path, certificate: x509.Certificate) -> Shown:
             *listed.get_values_for_type(x509.DNSName),
             *map(str, listed.get_values_for_type(x509.IPAddress)),
         )
+    if len(hosts) > 1:  # leave out the name that `create_certificate` adds
+        hosts = tuple(host for host in hosts if host != NODE_NAME)
     name = str(names[0].value) if names else ""
     return Shown(file, name, hosts, certificate.not_valid_after_utc)
 
