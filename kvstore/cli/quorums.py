@@ -47,6 +47,7 @@ async def survey(report: ClusterReport, timeout: float) -> Census:
         [config for status in found.values() for config in status.configs],
         {node for node, status in found.items() if not status.full},
         {node.id: [ids[other] for other in node.unlinked if other in ids] for node in report.nodes},
+        {node.id for node in report.nodes if node.figures and node.figures.stopping},
     )
 
 

@@ -1,6 +1,7 @@
 """nginx and HAProxy with the configurations of `deploy/`, in front of three nodes with TLS."""
 
 import http.client
+import json
 import os
 import shutil
 import subprocess
@@ -15,7 +16,7 @@ import kvstore
 from kvstore.security.tls import client_context
 from scripts.common import secure_cluster
 from scripts.common.cluster import free_ports
-from tests.support.cluster_processes import can_stop, kill, make_cluster
+from tests.support.cluster_processes import can_stop, command_here, kill, make_cluster
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -37,7 +38,7 @@ def cluster(tmp_path_factory):
     with ExitStack() as stack:
         for node in cluster.nodes:
             stack.callback(kill, node)
-        secure_cluster.start(cluster, tls=True)
+        secure_cluster.start(cluster, tls=True, more_hosts=["db1.example.com"])
         yield cluster
 
 
@@ -131,3 +132,19 @@ def test_a_rolling_restart_fails_no_post_and_repeats_none(cluster, ports):
             done.set()
     with kvstore.connect(cluster.url) as db:
         assert [each.result() for each in callers] == [db.get(f"count{n}") for n in range(4)]
+
+
+def test_can_stop_does_not_count_on_a_node_in_its_stop_delay(tmp_path):
+    cluster = make_cluster(tmp_path, extra=["--slot-count", "8", "--stop-delay-s", "300"])
+    with ExitStack() as stack:
+        for node in cluster.nodes:
+            stack.callback(kill, node)
+        secure_cluster.start(cluster, tls=False)
+        ask = partial(command_here, "can-stop", url=cluster.url)
+        wait_for(partial(can_stop, cluster, "n3"), "n3 can stop")
+        cluster.nodes[0].process.terminate()
+        wait_for(lambda: "n1 is stopping" in ask("n3").stdout, "n3 must stay")
+        losses = json.loads(ask("-o", "json").stdout)
+        assert [row["loss"] for row in losses if row["slots_lost"]] == ["n2", "n3"]
+        cluster.nodes[1].process.terminate()
+        wait_for(lambda: "n1 and n2 are stopping" in ask("n3").stdout, "n3 must still stay")

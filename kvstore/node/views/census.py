@@ -94,6 +94,7 @@ def take_census(
     configs: Iterable[ConfigStatus],
     up: Collection[NodeId],
     unlinked: Mapping[NodeId, Collection[NodeId]],
+    stopping: Collection[NodeId] = (),
 ) -> Census:
     """Combine the nodes' status reports into a `Census`, which predicts the effect of failures.
 
@@ -102,11 +103,13 @@ def take_census(
         up: The nodes that answer and have room on their disks.
         unlinked: For each node, the peers that it cannot reach. Two nodes count as connected only
             if neither lists the other.
+        stopping: The nodes that are about to stop. They count as behind in every slot: they still
+            serve, but cannot take the place of another node.
     """
     slots: defaultdict[frozenset[NodeId], Counter[SlotConfig]] = defaultdict(Counter)
     for group in configs:
         config = SlotConfig(tuple(map(tuple, group.sets)), tuple(group.learners))
-        slots[frozenset(group.behind)][config] += group.slots
+        slots[frozenset(group.behind).union(stopping)][config] += group.slots
     return Census(slots, connected_nodes(up, unlinked))
 
 

@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.node.routing.route_table import ABSENT
-from kvstore.node.views.diagnosis.wording import join_names, share_of_keys, unusable_keys
+from kvstore.node.views.diagnosis.wording import (
+    join_names,
+    names_with_is_or_are,
+    share_of_keys,
+    unusable_keys,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,6 +47,8 @@ def must_stay(
             in the message.
     """
     causes = [problem.cause for problem in diagnosis if problem.kind in FEWER_COPIES]
+    if stopping := [one.name for one in report.nodes if one.figures and one.figures.stopping]:
+        causes.append(f"{names_with_is_or_are(stopping)} stopping")
     if report.slots.stopped:
         return ". ".join([*causes, unusable_keys(report)])
     if not stops_slots:
