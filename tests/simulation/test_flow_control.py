@@ -8,7 +8,7 @@ import pytest
 from kvstore import recipes
 from kvstore.client.transport.permits import Permits
 from kvstore.errors import Overloaded
-from kvstore.node.ports.quota import Quota
+from kvstore.node.ports import quota
 from kvstore.node.routing.admission import Admission
 from kvstore.recipes.aio import hold
 from tests.simulation.overload import LoadedCluster
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 
 def no_quota(patch):
-    patch.setattr(Quota, "split", lambda _, connection, frames, now, backs_off: (frames, []))
+    patch.setattr(quota, "TARGET_S", 1_000)
 
 
 def fixed_permits(patch):
@@ -156,3 +156,12 @@ def test_permits_return_while_slow_requests_hold_all_of_them():
     flow.permits.used = 8
     flow.permits.note_refusal(site.caller.process.time())
     assert site.finish(site.start("waiting", 1, timeout=2)).errors == []
+
+
+def test_calls_that_waited_for_a_busy_node_raise_overloaded_also_if_it_then_stalls(refusing):
+    tasks = refusing.start("key", 300, timeout=3)
+    refusing.pass_time(0.5)
+    for machine in refusing.machines:
+        machine.process.pause()
+    errors = refusing.finish(tasks).errors
+    assert sum(type(error) is Overloaded for error in errors) > 0.9 * len(errors)

@@ -66,6 +66,11 @@ class NodeFlow:
         self.waiters = 0
         """An upper bound on the length of the line, which needs no Python call."""
 
+    @property
+    def recent_refusal(self) -> Failed | None:
+        """The node's last refusal, until all permits are back."""
+        return self.refusal if self.permits.limit < self.permits.limit_max else None
+
     def grant(self) -> None:
         """Wake the calls for which permits are free."""
         while tickets := self.permits.grant(self._now()):
@@ -117,10 +122,8 @@ class NodeFlow:
         detail = (
             f"this client has {permits.used:,} calls under way at {address}, which is the limit"
         )
-        error = None
-        if self.refusal is not None and permits.limit < permits.limit_max:
-            error = self.refusal
-        elif self.answered_at > since:
+        error = self.recent_refusal
+        if error is None and self.answered_at > since:
             error = Failed(Code.OVERLOADED, detail, retry_after_ms=int(1_000 * ATTEMPT_S))
         return NotSent(error.detail if error else detail, at_client_limit=True, overload=error)
 
@@ -250,8 +253,9 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
                 and busiest.answer_times.is_too_late(sends[first], now - began, end - now)
             )
             if result is _Wait.NODE_FAILED:
+                detail = f"{address} has not served earlier requests"
                 for index in own:
-                    replies[index] = NotSent(f"{address} has not served earlier requests")
+                    replies[index] = NotSent(detail, overload=busiest.recent_refusal)
                     del flows[index]
             elif result is _Wait.TIMED_OUT or is_too_late:
                 for index in flows:
