@@ -86,7 +86,9 @@ class Leaders:
         if complete:
             self._complete.add(node)
             lost = self.led_by(node)
-        lost = [n for n in lost if n not in positions and self.announced.get(n) == node]
+        lost = [
+            n for n in dict.fromkeys(lost) if n not in positions and self.announced.get(n) == node
+        ]
         for number in lost:
             del self.announced[number]
         newest = []

@@ -441,3 +441,10 @@ def test_a_node_on_an_old_copy_of_its_disk_receives_the_newer_writes(
         c.calm_down()
     assert c.value(old, b"k") == "new"
     assert c.serves(1)
+
+
+def test_a_slot_may_be_announced_as_lost_twice_in_one_message() -> None:
+    c = Cluster()
+    leaders = c.nodes[2].table.leaders
+    leaders.learn(1, c.nodes[1].table.led(), [], complete=True)
+    assert leaders.learn(1, [], [SLOT, SLOT], complete=False) == ([], [SLOT])
