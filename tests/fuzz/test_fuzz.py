@@ -236,3 +236,11 @@ def test_an_answer_that_protobuf_cannot_hold(answer: bytes) -> None:
 
     with pytest.raises(Problem, match="cannot be sent over gRPC"):
         _message(answer)
+
+
+def test_the_check_of_a_continuous_backup_notices_a_base_that_claims_to_lack_slots() -> None:
+    path, names, _ = backup_targets.unpacked("format-3")
+    base = path / min(name for name in names if name.endswith(backup_targets.ENDING))
+    damaged = json.dumps(json.loads(base.read_bytes()) | {"missing": [1]}).encode()
+    with backup_targets.replaced(base, damaged):
+        assert backup_targets.is_damaged(backup_targets.LocalFolder(path))
