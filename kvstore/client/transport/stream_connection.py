@@ -28,6 +28,7 @@ from kvstore.client.transport.silence import (
     STALL_TIMEOUT_S,
     UNRESPONSIVE_AFTER_S,
     SendProgress,
+    has_undelivered_bytes,
     reply_timeout_s,
     round_trip_allowance_s,
 )
@@ -271,9 +272,10 @@ class StreamConnection(asyncio.Protocol):
             self.close("its buffer is full of requests that have timed out")
 
     def _note_silence(self, since: float) -> None:
-        """Fail all requests. Stay open, unless an abandoned transfer would delay later ones."""
+        """Fail all requests. Stay open, unless bytes are still on their way."""
         assert self._transport is not None
-        if self._transport.get_write_buffer_size() or self._decoder.buffer:
+        is_transferring = self._transport.get_write_buffer_size() or self._decoder.buffer
+        if is_transferring or has_undelivered_bytes(self._transport.get_extra_info("socket")):
             self.close("no answer")
         else:
             self.is_silent = True
