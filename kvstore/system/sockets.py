@@ -22,6 +22,9 @@ _MAC_SO_NWRITE: Final = 0x1024
 _ESTABLISHED: Final = 1
 """``TCP_ESTABLISHED`` of Linux, the first byte of its ``TCP_INFO``."""
 
+_RETRIES: Final = slice(2, 4)
+"""The position of ``tcpi_retransmits`` and ``tcpi_probes``, which an acknowledgement resets."""
+
 _BYTES_ACKED: Final = slice(120, 128)
 """The position of ``tcpi_bytes_acked`` in ``TCP_INFO``."""
 
@@ -86,6 +89,15 @@ def acknowledged_bytes(sock: socket.socket) -> int:
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
             return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
     return 0
+
+
+def is_retransmitting(sock: socket.socket) -> bool:
+    """Whether an acknowledgement of a TCP connection's peer is overdue. Only Linux tells."""
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
+        with suppress(OSError):  # not TCP, or the socket is closed
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RETRIES.stop)
+            return any(info[_RETRIES])
+    return False
 
 
 def has_left(sock: socket.socket) -> bool:
