@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import recipes
 from kvstore.client.transport.permits import Permits
-from kvstore.errors import Overloaded
+from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.ports import quota
 from kvstore.node.routing.admission import Admission
 from kvstore.recipes.aio import hold
@@ -165,3 +165,14 @@ def test_calls_that_waited_for_a_busy_node_raise_overloaded_also_if_it_then_stal
         machine.process.pause()
     errors = refusing.finish(tasks).errors
     assert sum(type(error) is Overloaded for error in errors) > 0.9 * len(errors)
+
+
+def test_an_old_refusal_does_not_make_a_frozen_node_seem_overloaded(refusing):
+    assert refusing.finish(refusing.start("refused", 30, timeout=1)).errors
+    refusing.pass_time(10)
+    for machine in refusing.machines:
+        machine.process.pause()
+    refusing.start("sent", 300, timeout=3)
+    refusing.pass_time(1)
+    errors = refusing.finish(refusing.start("unsent", 300, timeout=3)).errors
+    assert {*map(type, errors)} == {Unavailable}

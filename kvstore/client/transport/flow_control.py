@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from kvstore.client.exchange import Failure, NotSent, TimedOut
 from kvstore.client.reasons import TRY_AGAIN, Reason, is_unserved, queue_wait_ms, reason_of
 from kvstore.client.retry import ATTEMPT_S, REPLY_MARGIN_S_MAX, node_ms
-from kvstore.client.transport.permits import DOUBLING_S, Permits, Priority, Ticket
+from kvstore.client.transport.permits import DOUBLING_S, RECOVERY_AFTER_S, Permits, Priority, Ticket
 from kvstore.client.transport.queueing import IS_URGENT, AnswerTimes, sent_later
 from kvstore.cluster.operations import Code, Failed, Stale
 from kvstore.common.tasks import start_awaited
@@ -62,14 +62,14 @@ class NodeFlow:
         self.answer_times = AnswerTimes()
         self.answered_at = -inf
         """When the node has last served or refused a request."""
-        self.refusal: Failed | None = None
+        self._refusal: Failed | None = None
+        self._refused_at = -inf
         self.waiters = 0
         """An upper bound on the length of the line, which needs no Python call."""
 
-    @property
-    def recent_refusal(self) -> Failed | None:
-        """The node's last refusal, until all permits are back."""
-        return self.refusal if self.permits.limit < self.permits.limit_max else None
+    def refusal_since(self, since: float) -> Failed | None:
+        """Return the node's last refusal, if it has held calls back after the time `since`."""
+        return self._refusal if self._refused_at + RECOVERY_AFTER_S > since else None
 
     def grant(self) -> None:
         """Wake the calls for which permits are free."""
@@ -97,8 +97,9 @@ class NodeFlow:
             self.answered_at = now
             if has_errors and all(map(_is_refusal, reply.results)):
                 self.permits.note_refusal(now)
-                self.refusal = cast("Failed", reply.results[0])
-                return self.refusal
+                self._refusal = cast("Failed", reply.results[0])
+                self._refused_at = now
+                return self._refusal
             if self.waiters or self.permits.limit < self.permits.limit_max:
                 self.permits.note_success()
                 self.answer_times.note(now - sent_at)
@@ -122,7 +123,7 @@ class NodeFlow:
         detail = (
             f"this client has {permits.used:,} calls under way at {address}, which is the limit"
         )
-        error = self.recent_refusal
+        error = self.refusal_since(since)
         if error is None and self.answered_at > since:
             error = Failed(Code.OVERLOADED, detail, retry_after_ms=int(1_000 * ATTEMPT_S))
         return NotSent(error.detail if error else detail, at_client_limit=True, overload=error)
@@ -146,6 +147,10 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
         self._numbers = count()
         self.backs_off = False
         """Whether refusals are handled here. Otherwise they are returned, and permits are fixed."""
+
+    def back_off(self) -> None:
+        """Set `backs_off`, unless permits are shared: one node would then hold up the others."""
+        self.backs_off = self._shared is None
 
     def __missing__(self, key: tuple[str, bool]) -> NodeFlow:
         return self.setdefault(key, self._shared or NodeFlow(self._limit_max, self._now))
@@ -255,11 +260,11 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
             if result is _Wait.NODE_FAILED:
                 detail = f"{address} has not served earlier requests"
                 for index in own:
-                    replies[index] = NotSent(detail, overload=busiest.recent_refusal)
+                    replies[index] = NotSent(detail, overload=busiest.refusal_since(arrived_at))
                     del flows[index]
             elif result is _Wait.TIMED_OUT or is_too_late:
                 for index in flows:
-                    replies[index] = busiest.no_permit(address, began)
+                    replies[index] = busiest.no_permit(address, arrived_at)
                 flows.clear()
             else:
                 for flow in flows.values():
