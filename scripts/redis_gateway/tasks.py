@@ -1,4 +1,4 @@
-"""Compare `kvstore redis` with Redis and with the last release: ``make bench NAME=redis``.
+"""Compare `kvstore redis` with Redis: ``make bench NAME=redis``.
 
 Everything runs on this machine. First one client sends the commands of `loads.py`. Then
 Celery's clients send tasks that add two numbers, and wait for all results: one client and one
@@ -8,8 +8,7 @@ meet the same other load:
 =======  =========================================================================
 always   Redis that syncs each write to its disk (``appendfsync always``)
 replica  the same with a replica; Celery waits for it after each write (WAIT)
-release  three nodes and a gateway of the last release
-kvstore  three nodes and a gateway of this checkout
+kvstore  three nodes and a gateway
 =======  =========================================================================
 
 The CPU time is that of the servers. This needs Linux and `redis-server`.
@@ -32,8 +31,6 @@ import click
 import psutil
 from redis import Redis
 
-from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
 from scripts.common.figures import cpu_s
 from scripts.common.page import page_option, publish, table
 from scripts.redis_gateway.loads import EVENTS, fill_events, jobs, pushes, sets
@@ -62,7 +59,7 @@ LOADS: Final[dict[str, Callable[[Redis, int], None]]] = {
 }
 CELERY_LOADS: Final = {"1 worker, 1 client": (1, 1), "4 workers, 2 clients": (4, 2)}
 """How many workers and clients run at the same time."""
-PORTS: Final = {"always": 16390, "replica": 16391, "release": 16392, "kvstore": 16393}
+PORTS: Final = {"always": 16390, "replica": 16391, "kvstore": 16393}
 REPLICA_PORT: Final = 16394
 
 PROGRAM: Final = """
@@ -130,9 +127,7 @@ def main(count: int, rounds: int, page: Path | None) -> None:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(dir=ROOT)))
         (folder / "tasks.py").write_text(PROGRAM)
-        source = source_of(LAST_RELEASE, folder / "source")
-        release = number_of(source)
-        servers = _start_servers(stack, folder, source)
+        servers = _start_servers(stack, folder)
         without_replica = {name: pids for name, pids in servers.items() if name != "replica"}
         for name in without_replica:
             with Redis(port=PORTS[name], socket_timeout=None) as client:
@@ -146,27 +141,26 @@ def main(count: int, rounds: int, page: Path | None) -> None:
             for title, (workers, clients) in CELERY_LOADS.items()
         }
     settings = f"Medians of {rounds} rounds of {count}."
-    publish(page, "commands", _commands_table(commands, release), settings)
-    publish(page, "celery", _celery_table(celery, release), settings)
+    publish(page, "commands", _commands_table(commands), settings)
+    publish(page, "celery", _celery_table(celery), settings)
 
 
-def _commands_table(results: dict[str, dict[str, Figures]], release: str) -> str:
+def _commands_table(results: dict[str, dict[str, Figures]]) -> str:
     rows = []
     for title, servers in results.items():
         ours = servers["kvstore"]
-        times = [f"{one.cpu_ms:.1f} ({one.nodes_ms:.1f})" for one in (servers["release"], ours)]
+        cpu = f"{ours.cpu_ms:.1f} ({ours.nodes_ms:.1f})"
         requests = [f"{ours.reads:.1f}", f"{ours.batches:.1f}"]
-        rows.append([title, f"{servers['always'].cpu_ms:.1f}", *times, *requests])
+        rows.append([title, f"{servers['always'].cpu_ms:.1f}", cpu, *requests])
     what = "CPU time for each, in ms (of that, the nodes)"
-    return table([what, "Redis", release, "this release", "reads", "batches"], rows)
+    return table([what, "Redis", "ringkv", "reads", "batches"], rows)
 
 
-def _celery_table(results: dict[str, dict[str, Figures]], release: str) -> str:
+def _celery_table(results: dict[str, dict[str, Figures]]) -> str:
     titles = {
         "always": "Redis, `appendfsync always`",
         "replica": "the same, and the client waits for a replica (`WAIT`)",
-        "release": f"three nodes and a gateway of {release}",
-        "kvstore": "three nodes and a gateway of this release",
+        "kvstore": "three nodes and a gateway",
     }
     rows = []
     for name, title in titles.items():
@@ -175,7 +169,7 @@ def _celery_table(results: dict[str, dict[str, Figures]], release: str) -> str:
     return table(["tasks a second (CPU time of the servers for each)", *results], rows)
 
 
-def _start_servers(stack: ExitStack, folder: Path, source: Path) -> dict[str, list[int]]:
+def _start_servers(stack: ExitStack, folder: Path) -> dict[str, list[int]]:
     """Start all servers; returns their processes, first the one that the clients speak to."""
 
     def start(*command: str) -> int:
@@ -187,20 +181,18 @@ def _start_servers(stack: ExitStack, folder: Path, source: Path) -> dict[str, li
         synced = "--appendonly", "yes", "--appendfsync", "always"
         return start("redis-server", *place, *synced, *options)
 
-    def ours(name: str, port: int, *prefix: str) -> list[int]:
-        kvstore = *prefix, sys.executable, "-m", "kvstore"
+    def ours(name: str, port: int) -> list[int]:
+        kvstore = sys.executable, "-m", "kvstore"
         place = f"--dir={folder / name}", f"--port={port}", f"--http-port={port + 1_000}"
         return [
             start(*kvstore, "redis", f"--url=kv://127.0.0.1:{port}", f"--port={PORTS[name]}"),
             start(*kvstore, "up", *place, "--no-load"),
         ]
 
-    compile_gets(source)
     copy = "--replicaof", "127.0.0.1", str(PORTS["replica"])
     servers = {
         "always": [redis(PORTS["always"])],
         "replica": [redis(PORTS["replica"]), redis(REPLICA_PORT, *copy)],
-        "release": ours("release", 17_411, *running_from(source)),
         "kvstore": ours("kvstore", 17_421),
     }
     for port in PORTS.values():

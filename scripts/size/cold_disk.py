@@ -1,8 +1,4 @@
-"""Measure a node whose data is larger than its memory, on the model of a disk in `slow_disk.c`.
-
-A node of the last release runs beside it with the same keys. They take turns in short
-rounds, so that a machine whose speed changes affects both alike.
-"""
+"""Measure a node whose data exceeds its memory, on the model of a disk in `slow_disk.c`."""
 
 from __future__ import annotations
 
@@ -12,15 +8,12 @@ import random
 import struct
 import subprocess
 import time
-from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import kvstore
-from scripts.build_gets import compile_gets
 from scripts.common.cluster import new_cluster, running
-from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
 from scripts.common.page import table
 from scripts.common.processes import pid_of, wait_for_compactions
 from scripts.size.growth import PAGE_KEYS, TIMEOUT_S, key_of, rounded
@@ -64,27 +57,22 @@ class Round(NamedTuple):
 
 def measure_cold(directory: Path) -> str:
     """Return the table of all workloads and latencies."""
-    source = source_of(LAST_RELEASE, directory / "source")
-    compile_gets(source)
     library = directory / "slow_disk.so"
     model = Path(__file__).with_name("slow_disk.c")
     subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, model], check=True)
-    new = new_cluster(directory / "new", "--cache-bytes", "32MiB", nodes=1)
-    old = new_cluster(directory / "old", "--cache-bytes", "32MiB", nodes=1)
-    old.nodes[0].prefix = running_from(source)
-    with ExitStack() as stack:
-        for cluster in (new, old):
-            control = cluster.directory / "disk"
-            control.write_bytes(CONTROL.pack(0, 0))
-            cluster.nodes[0].variables = {"LD_PRELOAD": str(library), "SLOW_DISK": str(control)}
-            _fill(stack.enter_context(running(cluster)))
+    cluster = new_cluster(directory / "node", "--cache-bytes", "32MiB", nodes=1)
+    control = cluster.directory / "disk"
+    control.write_bytes(CONTROL.pack(0, 0))
+    cluster.nodes[0].variables = {"LD_PRELOAD": str(library), "SLOW_DISK": str(control)}
+    with running(cluster):
+        _fill(cluster)
         lines = [
-            [f"{latency_ms:g} ms", name, *_compare(new, old, name, latency_ms)]
+            [f"{latency_ms:g} ms", name, *_medians(cluster, name, latency_ms)]
             for latency_ms in LATENCIES_MS
             for name in WORKLOADS
         ]
     headings = ["a read", "workload", "calls a second", "cached get, ms", "waiting, %"]
-    return f"{table(headings, lines)}\nIn brackets: release {number_of(source)}."
+    return table(headings, lines)
 
 
 def _fill(cluster: LocalCluster) -> None:
@@ -95,13 +83,10 @@ def _fill(cluster: LocalCluster) -> None:
             wait_for_compactions(pid_of(cluster.nodes[0]))
 
 
-def _compare(new: LocalCluster, old: LocalCluster, name: str, latency_ms: float) -> list[str]:
-    """Return one cell for each figure of a `Round`, with the medians of both nodes."""
-    rounds: dict[LocalCluster, list[Round]] = {new: [], old: []}
-    for cluster in [new, old] * ROUNDS:
-        rounds[cluster].append(asyncio.run(_round(cluster, name, latency_ms)))
-    medians = [map(median, zip(*each, strict=True)) for each in rounds.values()]
-    return [f"{rounded(now)} ({rounded(before)})" for now, before in zip(*medians, strict=True)]
+def _medians(cluster: LocalCluster, name: str, latency_ms: float) -> list[str]:
+    """Return one cell for each figure of a `Round`, with the median of all rounds."""
+    rounds = [asyncio.run(_round(cluster, name, latency_ms)) for _ in range(ROUNDS)]
+    return [rounded(median(figures)) for figures in zip(*rounds, strict=True)]
 
 
 async def _round(cluster: LocalCluster, name: str, latency_ms: float) -> Round:
