@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.client.exchange import Send, TimedOut
-from kvstore.client.transport import sockets
+from kvstore.client.transport import socket_connection, sockets
 from kvstore.client.transport.probes import Probes
 from kvstore.cluster.operations import Get
 from kvstore.wire.protocol import Request, Response, RouteQuery
@@ -33,7 +33,7 @@ class QuietNode(FakeCluster):
 
 @pytest.fixture
 def transport(monkeypatch):
-    monkeypatch.setattr(sockets, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(socket_connection, "CHECK_INTERVAL_S", 0.01)
     with closing(sockets.SocketTransport(connect_timeout=WAIT_S)) as transport:
         yield transport
 

@@ -231,7 +231,7 @@ def test_a_forked_child_keeps_no_connection_open(cluster: FakeCluster, db: Clien
     connections = []
 
     def find_connections():
-        objects = [each for each in gc.get_objects() if isinstance(each, sockets._Connection)]
+        objects = [each for each in gc.get_objects() if isinstance(each, sockets.SocketConnection)]
         connections.extend(each for each in objects if each.sock.fileno() != -1)
         return connections
 

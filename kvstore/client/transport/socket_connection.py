@@ -1,0 +1,331 @@
+"""One connection of the blocking transport, and the wait for replies on several of them.
+
+Sockets never block; one poller waits for all of them. So a slow node does not delay the others, and
+a full send buffer does not delay reading. A connection serves one exchange at a time, and stores
+each reply or failure in that exchange's list, at the index of the request.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from math import inf
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client.exchange import Broken, Failure, NotSent, Reply, Send, TimedOut
+from kvstore.client.transport.connecting import (
+    RECEIVE_BYTES,
+    reraise_signal_timeout,
+)
+from kvstore.client.transport.greeting import NO_PAUSED_READS, Greeting
+from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
+from kvstore.client.transport.probes import CHECK_INTERVAL_S, PROBE_ID, Probes
+from kvstore.client.transport.silence import (
+    STALL_TIMEOUT_S,
+    reply_timeout_s,
+    unsent_bytes,
+)
+from kvstore.client.transport.socket_links import reason_of
+from kvstore.client.transport.tls_socket import TlsSocket
+from kvstore.system.clock import monotonic
+from kvstore.wire.frames import FrameError, encode_frame
+from kvstore.wire.protocol import PausedRead, Response, Routes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from kvstore.client.exchange import Question
+    from kvstore.client.transport.epochs import ConnectionEpoch
+
+_silent_at: Final = attrgetter("silent_at")
+_probe_at: Final = attrgetter("probe_at")
+
+
+class SocketConnection:
+    """A socket after its handshake, and the requests in flight on it."""
+
+    def __init__(
+        self, address: str, sock: socket.socket, greeting: Greeting, allowance_s: float
+    ) -> None:
+        self.address = address
+        self.sock = sock
+        self.greeting = greeting
+        self.owner: ConnectionEpoch | None = None
+        """Identifies the transport that has used the connection last."""
+        self.decoder = greeting.decoder
+        self.round_trip_allowance_s = allowance_s
+        self.secured = sock if isinstance(sock, TlsSocket) else None
+        self.readable = make_poller()
+        """Poller for this socket alone. It is created once, to save that work in every call."""
+        self.readable.register(sock.fileno(), READABLE)
+        self.out = memoryview(b"")
+        self.sent_bytes = 0
+        self.waiting: dict[int, int] = {}
+        self.used_at = 0.0
+        """When the connection was last returned to the pool, on the client's clock."""
+        self.asked_at = 0.0
+        """When the newest requests were sent."""
+        self.reply_timeout_s = 0.0
+        """Seconds to wait for the replies to the newest requests while no bytes move."""
+        self.silent_at = 0.0
+        """Time at which the connection counts as unresponsive, unless bytes move before then."""
+        self.is_silent = False
+        self.has_timed_out = False
+        self.probes = Probes()
+        self.probe_at = inf
+        """When `probe` has to check the connection next."""
+        self._patience_s = inf
+        self._arrivals = 0
+        self._checked_counts = (0, 0)
+        """The numbers of arrivals and of unsent bytes at the last call of `probe`."""
+        self._unsent_bytes = 0
+
+    def is_usable(self) -> bool:
+        """Whether this idle connection can be reused.
+
+        No reply is due on an idle connection. So if its socket is readable, the node has closed it.
+        """
+        try:
+            self.sock.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:
+            return True
+        except OSError as error:
+            reraise_signal_timeout(error)
+            return False
+        return False
+
+    def begin(self, question: Question, patience_s: float = inf) -> None:
+        """Start the timeout for the replies, just before a batch of requests is sent.
+
+        `question` is the first request of the batch. It determines the length of the timeout.
+        """
+        self.asked_at = monotonic()
+        self.reply_timeout_s = reply_timeout_s(question, self.round_trip_allowance_s)
+        self.silent_at = self.asked_at + self.reply_timeout_s
+        self.probe_at = self.asked_at + CHECK_INTERVAL_S if patience_s < inf else inf
+        self._patience_s = patience_s
+        self._checked_counts = (self._arrivals, 0)
+        self.sent_bytes = 0
+        self._unsent_bytes = 0
+
+    def check_progress(self, now: float) -> None:
+        """Check whether the connection is unresponsive, and store the result in `is_silent`.
+
+        It is unresponsive if its idle timeout has passed and sending has made no progress: the
+        number of unsent bytes is the same as at the previous check.
+        """
+        if now < self.silent_at:
+            return
+        unsent = len(self.out) + unsent_bytes(self.sock)
+        self.is_silent = unsent == self._unsent_bytes
+        self._unsent_bytes = unsent
+        self.silent_at = now + (STALL_TIMEOUT_S if unsent else self.reply_timeout_s)
+
+    def probe(self, now: float) -> None:
+        """Queue a probe if the node has been quiet, or set `is_silent` if it does not answer."""
+        if now < self.probe_at:
+            return
+        self.probe_at = now + CHECK_INTERVAL_S
+        counts = (self._arrivals, len(self.out) + unsent_bytes(self.sock))
+        has_progress = counts != self._checked_counts
+        if probe := self.probes.check(len(self.waiting), has_progress=has_progress):
+            self.out = memoryview(bytes(self.out) + encode_frame(probe))
+        self._checked_counts = counts
+        if self.probes.silent_s >= self._patience_s + self.round_trip_allowance_s:
+            self.is_silent = True
+
+    def drop_late_answers(self) -> bool:
+        """Read what has arrived on a silent connection; return whether it can be used again.
+
+        A connection that turns out to be broken is closed.
+        """
+        try:
+            self.receive([None] * (max(self.waiting.values(), default=0) + 1))
+        except BlockingIOError:
+            pass
+        except (OSError, FrameError) as error:
+            reraise_signal_timeout(error)
+            self.sock.close()
+            return False
+        if self.waiting or self.probes.is_unanswered or self.greeting.is_given_up:
+            return False
+        if not self.is_usable():  # the answers may be old, and the node gone since
+            self.sock.close()
+            return False
+        self.is_silent = False
+        self.has_timed_out = False
+        return True
+
+    def try_probe(self) -> bool:
+        """Send a probe on an idle connection, and return whether it has left."""
+        if probe := self.probes.check(requests=0, has_progress=False):
+            self.out = memoryview(encode_frame(probe))
+        try:
+            self.flush()
+        except OSError as error:
+            reraise_signal_timeout(error)
+        return not self.out
+
+    def flush(self) -> None:
+        """Send as much of the output buffer as is possible without blocking."""
+        while self.out:
+            try:
+                taken = self.sock.send(self.out)
+            except BlockingIOError:
+                return
+            self.sent_bytes += taken
+            self.out = self.out[taken:]
+
+    def receive(self, replies: list[Reply | None]) -> None:
+        """Read what has arrived, and store the answers in `replies`."""
+        self._arrivals += 1  # also for a part of a TLS record, from which nothing can be read yet
+        self._read(replies)
+        if self.secured is not None:
+            while self.secured.pending():  # the poller does not see what TLS has decrypted
+                self._read(replies)
+
+    def _read(self, replies: list[Reply | None]) -> None:
+        decoder = self.decoder
+        if (room := decoder.room()) is not None:
+            size = self.sock.recv_into(room)
+            frames = decoder.advance(size)
+        else:
+            data = self.sock.recv(RECEIVE_BYTES)
+            size = len(data)
+            frames = decoder.feed(data)
+        if not size:
+            raise ConnectionResetError(errno.ECONNRESET, "closed by the node")
+        for frame in frames:
+            if isinstance(frame, Response | Routes):
+                index = self.waiting.pop(frame.id, None)
+                if index is not None:
+                    replies[index] = frame
+                elif frame.id == PROBE_ID and isinstance(frame, Routes):
+                    self.probes.note_answer(frame)
+
+
+def ask_one(connection: SocketConnection, request: Question, deadline: float) -> Reply:
+    """Send one request and return its reply, usually with one send, one poll and one recv."""
+    if type(request) is PausedRead and not connection.greeting.knows_transactions:
+        return NO_PAUSED_READS
+    data = encode_frame(request)
+    connection.waiting = {request.id: 0}
+    connection.begin(request)
+    replies: list[Reply | None] = [None]
+    try:
+        connection.sent_bytes = connection.sock.send(data)
+        if connection.sent_bytes == len(data) and connection.secured is None:
+            left = min(deadline, connection.silent_at) - connection.asked_at
+            if connection.readable.poll(max(0.0, left) * 1_000):
+                answer = connection.sock.recv(RECEIVE_BYTES)
+                if not answer:
+                    raise ConnectionResetError(errno.ECONNRESET, "closed by the node")
+                for reply in connection.decoder.feed(answer):
+                    if isinstance(reply, Response | Routes) and reply.id == request.id:
+                        connection.waiting = {}
+                        return reply
+    except BlockingIOError:
+        pass
+    except (OSError, FrameError) as error:
+        _fail(connection, replies, error)
+    if replies[0] is None:
+        connection.out = memoryview(data)[connection.sent_bytes :]
+        await_replies([connection], replies, deadline)
+    return replies[0] or NotSent("not sent")
+
+
+def start_sending(
+    connection: SocketConnection, indices: list[int], sends: list[Send], replies: list[Reply | None]
+) -> None:
+    """Start sending the frames of `sends` that are at `indices`, without blocking.
+
+    If sending fails, the failure is stored in `replies` at the same indices.
+    """
+    if type(sends[indices[0]].frame) is PausedRead and not connection.greeting.knows_transactions:
+        # A `PausedRead` is always the only frame of its exchange.
+        store_failure(indices, replies, NO_PAUSED_READS)
+        return
+    connection.out = memoryview(b"".join([encode_frame(sends[i].frame) for i in indices]))
+    connection.begin(sends[indices[0]].frame, sends[indices[0]].patience_s)
+    connection.waiting = {sends[i].frame.id: i for i in indices}
+    try:
+        connection.flush()
+    except OSError as error:
+        _fail(connection, replies, error)
+
+
+def await_replies(
+    connections: list[SocketConnection], replies: list[Reply | None], deadline: float
+) -> None:
+    """Flush the connections' output, and read until every request has a reply or has failed."""
+    poller = make_poller()
+    by_descriptor: dict[int, SocketConnection] = {}
+    for connection in connections:
+        if (descriptor := connection.sock.fileno()) >= 0:  # else it broke while sending
+            by_descriptor[descriptor] = connection
+            poller.register(descriptor, _events(connection))
+    while by_descriptor:
+        busy = by_descriptor.values()
+        until = min(deadline, *map(_silent_at, busy), *map(_probe_at, busy))
+        for descriptor, events in poller.poll(max(0.0, until - monotonic()) * 1_000):
+            connection = by_descriptor[descriptor]
+            is_probing = connection.probes.is_unanswered
+            try:
+                if connection.out:
+                    connection.flush()
+                    poller.modify(descriptor, _events(connection))
+                if events & ~WRITABLE:
+                    connection.receive(replies)
+            except BlockingIOError:  # a part of a TLS record has arrived
+                is_probing = False
+            except (OSError, FrameError) as error:
+                _fail(connection, replies, error)
+            # Bytes move, which restarts the timeout. A probe and its answer must not do so.
+            if not is_probing or connection.decoder.buffer:
+                connection.silent_at = monotonic() + connection.reply_timeout_s
+            if not connection.waiting or connection.sock.fileno() < 0:
+                poller.unregister(descriptor)
+                del by_descriptor[descriptor]
+        now = monotonic()
+        if now < until:
+            continue
+        for descriptor, connection in list(by_descriptor.items()):
+            connection.check_progress(now)
+            connection.probe(now)
+            poller.modify(descriptor, _events(connection))
+            if connection.is_silent or now >= deadline:
+                poller.unregister(descriptor)
+                del by_descriptor[descriptor]
+                connection.has_timed_out = True
+                detail = f"{connection.address} did not answer in time"
+                after_probe = connection.is_silent and connection.probes.is_unanswered
+                failure = (
+                    TimedOut(detail, after_probe) if connection.sent_bytes else NotSent(detail)
+                )
+                store_failure(connection.waiting.values(), replies, failure)
+
+
+def _events(connection: SocketConnection) -> int:
+    return READABLE | WRITABLE if connection.out else READABLE
+
+
+def _fail(
+    connection: SocketConnection, replies: list[Reply | None], error: OSError | FrameError
+) -> None:
+    """Close a broken connection, and store a failure in `replies` for each of its requests.
+
+    The failure is `NotSent` if no byte was sent, because then the node cannot have seen the
+    requests. Otherwise it is `Broken`.
+    """
+    reraise_signal_timeout(error)
+    detail = f"{connection.address}: {reason_of(error)}"
+    failure = Broken(detail) if connection.sent_bytes else NotSent(detail)
+    store_failure(connection.waiting.values(), replies, failure)
+    connection.sock.close()
+
+
+def store_failure(indices: Iterable[int], replies: list[Reply | None], failure: Failure) -> None:
+    """Make `failure` the reply to the requests at `indices`."""
+    for index in indices:
+        replies[index] = failure
