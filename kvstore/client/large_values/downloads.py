@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 from msgspec import DecodeError
 
+from kvstore.client.large_values.late_parts import read_parts
 from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
 from kvstore.client.outcomes import Key, refuse, shown
 from kvstore.cluster.large_values import manifest_of, upload_key
-from kvstore.cluster.operations import Absent, Found, Get, Operation, Put
+from kvstore.cluster.operations import Absent, Found, Get, Put
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, decode_record, era_of, record_version
 from kvstore.errors import CorruptValue, ValueReplaced
@@ -125,10 +126,12 @@ class Content:
         yield from core.ready(deadline)  # the manifest may have come without a routing table
         of_parts = [manifest.keys_of(number) for number in numbers]
         keys = list(chain.from_iterable(of_parts))
-        slots = [slot_of(key, core.table.slot_count) for key in keys]
-        size = len(numbers) * manifest.part_bytes
-        ops: list[Operation] = [Get(key, eventual) for key in keys]
-        outcomes = yield from core.execute(ops, slots, deadline, size_bytes=size)
+        if eventual:
+            outcomes = yield from read_parts(core, keys, deadline)
+        else:
+            slots = [slot_of(key, core.table.slot_count) for key in keys]
+            size = len(numbers) * manifest.part_bytes
+            outcomes = yield from core.execute([*map(Get, keys)], slots, deadline, size_bytes=size)
         for outcome in outcomes:
             if type(outcome) is not Found and type(outcome) is not Absent:
                 refuse(outcome, f"get of {shown(self._key)}", reads=True)

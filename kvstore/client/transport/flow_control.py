@@ -23,21 +23,20 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from kvstore.client.exchange import Failure, NotSent, TimedOut
+from kvstore.client.exchange import LATE, Failure, NotSent, TimedOut
 from kvstore.client.reasons import TRY_AGAIN, Reason, is_unserved, queue_wait_ms, reason_of
 from kvstore.client.retry import ATTEMPT_S, REPLY_MARGIN_S_MAX, node_ms
+from kvstore.client.transport.deliveries import deliver_all
 from kvstore.client.transport.permits import DOUBLING_S, RECOVERY_AFTER_S, Permits, Priority, Ticket
 from kvstore.client.transport.queueing import IS_URGENT, AnswerTimes, sent_later
 from kvstore.cluster.operations import Code, Failed, Stale
-from kvstore.common.tasks import start_awaited
 from kvstore.wire.protocol import Request, Response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable
 
     from kvstore.client.exchange import Reply, Send
-
-    Delivery = asyncio.Future[Reply] | Coroutine[Any, Any, Reply]
+    from kvstore.client.transport.deliveries import Delivery
 
 _LAST_WAIT: Final = ContextVar("last wait for a permit", default=(inf, inf))
 """The deadline and the arrival time of this task's last call that waited. Its further requests have
@@ -103,6 +102,8 @@ class NodeFlow:
             if self.waiters or self.permits.limit < self.permits.limit_max:
                 self.permits.note_success()
                 self.answer_times.note(now - sent_at)
+            return None
+        if reply is LATE:
             return None
         if isinstance(reply, TimedOut) and now - sent_at > ATTEMPT_S:  # not just a short deadline
             self.permits.note_timeout(now)
@@ -201,7 +202,7 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
                 if len(due) == 1:
                     answers = [await deliver(due[0], limit)]
                 else:
-                    answers = await _deliver_all(due, limit, deliver)
+                    answers = await deliver_all(due, limit, deliver)
                 sent_at = now
                 now = self._now()
                 for (index, flow), reply in zip([*flows.items()], answers, strict=True):
@@ -336,22 +337,3 @@ def _adjusted(send: Send, refusal: Failed | None, waited_s: float, left_s: float
     needed_ms = node_ms(left_s, 2 * queue_wait_ms(refusal) / 1_000)
     timeout_ms = max(send.frame.timeout_ms, needed_ms)
     return replace(send, frame=replace(send.frame, timeout_ms=timeout_ms))
-
-
-async def _deliver_all(
-    sends: list[Send], deadline: float, deliver: Callable[[Send, float], Delivery]
-) -> list[Reply]:
-    """Deliver frames concurrently. Where connections exist, all are queued before any wait."""
-    deliveries: list[asyncio.Future[Reply]] = []
-    replies: list[Reply] = []
-    try:
-        for send in sends:
-            delivery = deliver(send, deadline)
-            is_queued = isinstance(delivery, asyncio.Future)
-            deliveries.append(delivery if is_queued else start_awaited(delivery))  # type: ignore[arg-type]
-        for delivery in deliveries:
-            replies.append(await delivery)  # noqa: PERF401 (a comprehension adds Python calls)
-        return replies
-    finally:
-        for delivery in deliveries:
-            delivery.cancel()

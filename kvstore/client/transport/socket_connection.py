@@ -13,7 +13,7 @@ from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.exchange import Broken, Failure, NotSent, Reply, Send, TimedOut
+from kvstore.client.exchange import LATE, Broken, Failure, NotSent, Reply, Send, TimedOut
 from kvstore.client.transport.connecting import (
     RECEIVE_BYTES,
     reraise_signal_timeout,
@@ -33,7 +33,7 @@ from kvstore.wire.frames import FrameError, encode_frame
 from kvstore.wire.protocol import PausedRead, Response, Routes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from kvstore.client.exchange import Question
     from kvstore.client.transport.epochs import ConnectionEpoch
@@ -134,6 +134,17 @@ class SocketConnection:
         self._checked_counts = counts
         if self.probes.silent_s >= self._patience_s + self.round_trip_allowance_s:
             self.is_silent = True
+
+    def check_timeouts(self, now: float, deadline: float) -> Failure | None:
+        """Return the failure of the waiting requests, or None if they may wait longer."""
+        self.check_progress(now)
+        self.probe(now)
+        if not self.is_silent and now < deadline:
+            return None
+        self.has_timed_out = True
+        detail = f"{self.address} did not answer in time"
+        after_probe = self.is_silent and self.probes.is_unanswered
+        return TimedOut(detail, after_probe) if self.sent_bytes else NotSent(detail)
 
     def drop_late_answers(self) -> bool:
         """Read what has arrived on a silent connection; return whether it can be used again.
@@ -256,18 +267,26 @@ def start_sending(
 
 
 def await_replies(
-    connections: list[SocketConnection], replies: list[Reply | None], deadline: float
+    connections: list[SocketConnection],
+    replies: list[Reply | None],
+    deadline: float,
+    on_reply: Callable[[Reply], float] | None = None,
 ) -> None:
-    """Flush the connections' output, and read until every request has a reply or has failed."""
+    """Flush the connections' output, and read until every request has a reply or has failed.
+
+    See `Send.on_reply` for `on_reply`.
+    """
     poller = make_poller()
     by_descriptor: dict[int, SocketConnection] = {}
     for connection in connections:
         if (descriptor := connection.sock.fileno()) >= 0:  # else it broke while sending
             by_descriptor[descriptor] = connection
             poller.register(descriptor, _events(connection))
+    late_at = inf
+    reported: set[int] = set()
     while by_descriptor:
         busy = by_descriptor.values()
-        until = min(deadline, *map(_silent_at, busy), *map(_probe_at, busy))
+        until = min(deadline, late_at, *map(_silent_at, busy), *map(_probe_at, busy))
         for descriptor, events in poller.poll(max(0.0, until - monotonic()) * 1_000):
             connection = by_descriptor[descriptor]
             is_probing = connection.probes.is_unanswered
@@ -288,22 +307,31 @@ def await_replies(
                 poller.unregister(descriptor)
                 del by_descriptor[descriptor]
         now = monotonic()
+        late_at = _report_replies(replies, reported, on_reply, late_at) if on_reply else inf
         if now < until:
             continue
         for descriptor, connection in list(by_descriptor.items()):
-            connection.check_progress(now)
-            connection.probe(now)
-            poller.modify(descriptor, _events(connection))
-            if connection.is_silent or now >= deadline:
+            failure = LATE if now >= late_at else connection.check_timeouts(now, deadline)
+            if failure is not None:
                 poller.unregister(descriptor)
                 del by_descriptor[descriptor]
-                connection.has_timed_out = True
-                detail = f"{connection.address} did not answer in time"
-                after_probe = connection.is_silent and connection.probes.is_unanswered
-                failure = (
-                    TimedOut(detail, after_probe) if connection.sent_bytes else NotSent(detail)
-                )
                 store_failure(connection.waiting.values(), replies, failure)
+            else:
+                poller.modify(descriptor, _events(connection))
+
+
+def _report_replies(
+    replies: list[Reply | None],
+    reported: set[int],
+    on_reply: Callable[[Reply], float],
+    late_at: float,
+) -> float:
+    """Pass new replies to `on_reply`, add their indices to `reported`, and return `late_at`."""
+    for index, reply in enumerate(replies):
+        if reply is not None and index not in reported:
+            reported.add(index)
+            late_at = monotonic() + on_reply(reply)
+    return late_at
 
 
 def _events(connection: SocketConnection) -> int:

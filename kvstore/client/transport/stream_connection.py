@@ -322,6 +322,11 @@ class StreamConnection(asyncio.Protocol):
             if probe := self._probes.check(requests=0, has_progress=False):
                 self.send_frame(probe)
 
+    def abort_transfer(self) -> None:
+        """Close the connection if a reply has partly arrived. All waiting requests then fail."""
+        if self._decoder.buffer:
+            self.close("a slow download was given up")
+
     def drop_if_given_up(self) -> None:
         """Close the connection if an operator has declared its node lost, with ``accept-loss``."""
         if self._greeting.is_given_up:

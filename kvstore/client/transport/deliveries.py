@@ -1,0 +1,55 @@
+"""Waits for the replies to several frames that the asyncio transport sends together."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from kvstore.client.exchange import LATE
+from kvstore.common.tasks import start_awaited
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from kvstore.client.exchange import Reply, Send
+
+    Delivery = asyncio.Future[Reply] | Coroutine[Any, Any, Reply]
+
+
+async def deliver_all(
+    sends: list[Send], deadline: float, deliver: Callable[[Send, float], Delivery]
+) -> list[Reply]:
+    """Deliver frames concurrently. Where connections exist, all are queued before any wait."""
+    deliveries: list[asyncio.Future[Reply]] = []
+    replies: list[Reply] = []
+    try:
+        for send in sends:
+            delivery = deliver(send, deadline)
+            is_queued = isinstance(delivery, asyncio.Future)
+            deliveries.append(delivery if is_queued else start_awaited(delivery))  # type: ignore[arg-type]
+        if sends and sends[0].on_reply is not None:
+            return await _replies_until_late(deliveries, sends[0].on_reply)
+        for delivery in deliveries:
+            replies.append(await delivery)  # noqa: PERF401 (a comprehension adds Python calls)
+        return replies
+    finally:
+        for delivery in deliveries:
+            delivery.cancel()
+
+
+async def _replies_until_late(
+    deliveries: list[asyncio.Future[Reply]], on_reply: Callable[[Reply], float]
+) -> list[Reply]:
+    """Wait for all replies, but after each one only for as long as `on_reply` allows."""
+    left_s = inf
+    pending = set(deliveries)
+    while pending:
+        done, pending = await asyncio.wait(
+            pending, timeout=None if left_s == inf else left_s, return_when=asyncio.FIRST_COMPLETED
+        )
+        if not done:
+            break
+        for delivery in done:
+            left_s = on_reply(delivery.result())
+    return [LATE if delivery in pending else delivery.result() for delivery in deliveries]
