@@ -79,25 +79,23 @@ def unsent_bytes(sock: socket.socket) -> int:
     return 0
 
 
-def acknowledged_bytes(sock: socket.socket) -> int:
-    """Return how many bytes the peer of a TCP connection has acknowledged; 0 if unknown.
-
-    Only Linux tells.
-    """
+def _tcp_info(sock: socket.socket, field: slice) -> int:
+    """Return a field of Linux's ``TCP_INFO``; 0 on other systems, or if unknown."""
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         with suppress(OSError):  # not TCP, or the socket is closed
-            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
-            return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.stop)
+            return int.from_bytes(info[field], sys.byteorder)
     return 0
 
 
+def acknowledged_bytes(sock: socket.socket) -> int:
+    """Return how many bytes the peer of a TCP connection has acknowledged; 0 if unknown."""
+    return _tcp_info(sock, _BYTES_ACKED)
+
+
 def is_retransmitting(sock: socket.socket) -> bool:
-    """Whether an acknowledgement of a TCP connection's peer is overdue. Only Linux tells."""
-    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
-        with suppress(OSError):  # not TCP, or the socket is closed
-            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RETRIES.stop)
-            return any(info[_RETRIES])
-    return False
+    """Whether an acknowledgement of a TCP connection's peer is known to be overdue."""
+    return _tcp_info(sock, _RETRIES) > 0
 
 
 def has_left(sock: socket.socket) -> bool:

@@ -42,7 +42,7 @@ _URL: Final = (
     ),
     ("`TOKEN@`", "an access token", "`KVSTORE_TOKEN`"),
     ("`timeout`", "seconds for a whole call, retries included", "5"),
-    ("`connect_timeout`", "seconds for making one connection", "2"),
+    ("`connect_timeout`", "seconds for making one connection; again after its TLS handshake", "2"),
     ("`cluster`", "use only nodes whose `--cluster` is this name", "any cluster"),
     ("`certs`", "a folder with the cluster's `ca.crt`", "`KVSTORE_CERTS`"),
     ("`tls=true`", "use TLS, and trust the operating system's authorities", ""),

@@ -11,10 +11,11 @@ different nodes, whole handshakes compete (`first_to_accept`), and not only TCP 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.client.exchange import NotSent
 from kvstore.client.transport.names import is_numeric, may_be_several_nodes, resolve_async
+from kvstore.client.transport.silence import NEXT_ADDRESS_S
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
 from kvstore.common.tasks import start_awaited
@@ -26,10 +27,6 @@ if TYPE_CHECKING:
     from kvstore.client.transport.names import AddressInfos
 
 Protocol = TypeVar("Protocol", bound=asyncio.BaseProtocol)
-
-
-NEXT_ADDRESS_S: Final = 0.25
-"""Delay in seconds before the host's next address is tried in parallel (RFC 8305)."""
 
 
 class _Resolved(str):
