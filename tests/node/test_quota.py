@@ -5,7 +5,7 @@ from math import inf
 import pytest
 
 from kvstore.cluster.operations import Delete, Get
-from kvstore.node.ports.quota import ADVICE_FOR_S, DEBT_ROUNDS_MAX, Quota
+from kvstore.node.ports.quota import DEBT_ROUNDS_MAX, Quota
 from kvstore.wire.protocol import Request, RouteQuery
 
 
@@ -87,8 +87,7 @@ def test_how_many_of_100_frames_a_quota_of_10_admits(frame, backs_off, busy_s, a
     rounds.work(*[0.05] * round(busy_s / 0.05))
     assert rounds.admitted([frame] * 100, backs_off=backs_off) == admitted
     assert rounds.quota.refusals_total == 100 - admitted
-    assert bool(rounds.quota.advice(rounds.now)) == (admitted < 100)
-    assert not rounds.quota.advice(rounds.now + 2 * ADVICE_FOR_S)
+    assert (rounds.quota.refused_at == rounds.now) == (admitted < 100)
 
 
 @pytest.mark.parametrize(("operations", "refusals"), [(35, 2), (10_000, DEBT_ROUNDS_MAX)])

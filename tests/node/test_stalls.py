@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from kvstore.node.views.loop_stalls import STALL_MS, WINDOW_MS, LoopStalls
@@ -47,3 +49,17 @@ async def test_a_node_measures_its_own_long_iterations() -> None:
         harness.node.ticker._due -= 1.5  # as if the timer ran this late
         await until(lambda: stalls.longest_ms >= 1_000, "it was late")
         assert stalls.total > before
+
+
+@pytest.mark.parametrize(
+    ("late_ms", "lacks_cpu"),
+    [([100] * 20, True), ([1_000] * 4, True), ([30_000], False), ([400, 1] * 20, False)],
+)
+async def test_consecutive_stalls_show_a_lack_of_cpu_time(late_ms, lacks_cpu):
+    async with running() as harness:
+        for ms in late_ms:
+            harness.node.stalls.record(ms)
+        status = harness.node.board.status()
+        assert status.lacks_cpu == ("lacks CPU time" in str(status.advice)) == lacks_cpu
+        await asyncio.sleep(11)
+        assert not harness.node.board.status().lacks_cpu

@@ -48,8 +48,6 @@ falls into later rounds."""
 DEBT_ROUNDS_MAX: Final = 10
 """A batch may exceed the quota. The excess counts against at most this many further rounds."""
 
-ADVICE_FOR_S: Final = 10.0
-
 
 class Quota:
     """Decides which requests of client connections a node starts in the current round."""
@@ -58,7 +56,7 @@ class Quota:
         self.operations = inf
         """The quota of each connection."""
         self.refusals_total = 0
-        self._refused_at = -inf
+        self.refused_at = -inf
         self._used: dict[tuple[object, bool], float] = {}
         """The operations of this round, by connection and by whether they came in batches. So the
         excess of a batch delays no single operation, such as the renewal of a lock."""
@@ -69,12 +67,6 @@ class Quota:
         self._began_at = -inf
         self._checked_at = 0.0
         self._busy_s = 0.0
-
-    def advice(self, now: float) -> list[str]:
-        """Return what `kvstore status` says about this node's CPU time."""
-        if now - self._refused_at > ADVICE_FOR_S:
-            return []
-        return ["lacks CPU time, and holds clients back; give it more, or add nodes"]
 
     def begin_round(self, now: float) -> None:
         """Begin to measure a round. Call `end_round` when its timer fires."""
@@ -111,7 +103,7 @@ class Quota:
             admitted.append(frame)
         if refused:
             self.refusals_total += len(refused)
-            self._refused_at = now
+            self.refused_at = now
         return admitted, refused
 
     def refund(self, connection: object, frames: list[Frame]) -> None:

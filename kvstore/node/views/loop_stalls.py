@@ -8,6 +8,7 @@ it.
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -18,6 +19,11 @@ STALL_MS: Final = 25
 as a group of writes takes."""
 
 WINDOW_MS: Final = 60_000
+
+LASTING_MS: Final = 2_000
+COUNTED_MS_MAX: Final = 500
+"""Consecutive stalls of `LASTING_MS` in all show a lack of CPU time. One long pause does not, so
+each counts for at most `COUNTED_MS_MAX`."""
 
 
 class LoopStalls:
@@ -32,6 +38,9 @@ class LoopStalls:
         self._window_began_ms = now_ms()
         self._longest_ms = 0.0
         self._previous_ms = 0.0
+        self._consecutive_ms = 0.0
+        self.lasting_at_ms = -inf
+        """When stalls have last shown a lack of CPU time."""
         self.total = 0
         """Stalls since the start, at most one for each call of `record`."""
 
@@ -40,6 +49,11 @@ class LoopStalls:
         self._next_window()
         if ms >= STALL_MS:
             self.total += 1
+            self._consecutive_ms += min(ms, COUNTED_MS_MAX)
+            if self._consecutive_ms >= LASTING_MS:
+                self.lasting_at_ms = self._now_ms()
+        else:
+            self._consecutive_ms = 0.0
         self._longest_ms = max(self._longest_ms, ms)
 
     @property

@@ -99,6 +99,9 @@ def slow_disks(report: ClusterReport) -> list[Diagnosis]:
     if not slow:
         return []
     whose = "The disk of" if len(slow) == 1 else "The disks of"
+    remedy = "use a local SSD, and do not share it with other write-heavy programs"
+    if all(n.figures and n.figures.lacks_cpu for n in report.nodes if n.name in syncs_ms):
+        remedy = "add CPU time first, because a lack of it also makes syncs seem long"
     return [
         Diagnosis(
             "slow-disks",
@@ -106,7 +109,7 @@ def slow_disks(report: ClusterReport) -> list[Diagnosis]:
             f"{whose} {join_names(slow)} {'needs' if len(slow) == 1 else 'need'} "
             f"{max(syncs_ms.values()):.0f} ms for a sync",
             "Writes take that long, unless faster nodes lead and form a quorum",
-            "use a local SSD, and do not share it with other write-heavy programs",
+            remedy,
             slow,
         )
     ]
