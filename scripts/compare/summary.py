@@ -13,7 +13,7 @@ from textwrap import fill
 from typing import Final
 
 from scripts.common.page import table, write_markdown
-from scripts.compare.cases import REPEATED_PAGE, SORTED_PAGE
+from scripts.compare.cases import SORTED_PAGE
 from scripts.compare.ratios import LEVEL, OURS, OURS_ONE_SLOT
 
 PAGES: Final = Path("docs/benchmarks")
@@ -36,13 +36,16 @@ README_ROWS: Final = {
     "gets, 64 callers": "get-64-tasks",
     "puts in batches of 100": BATCHES,
     "sorted scans of 100 keys": SORTED_PAGE,
-    "transactions on two keys, one caller": "transfer",
-    "transactions on two keys, 32 callers": "transfer-32-tasks",
+    "two-key transactions, one caller": "transfer",
+    "two-key transactions, 32 callers": "transfer-32-tasks",
     "transactions with a scan, 32 callers": "booking-32-tasks",
 }
 REDIS_MSET: Final = "redis MSET/MGET"
 """Redis's fastest batches, which need all keys in one slot."""
-MAJORITY_READS: Final = "mongodb, majority reads"
+README_FAULTS: Final = {
+    "kill -9": "longest write, `kill -9` (s)",
+    "freeze": "longest write, frozen node (s)",
+}
 FAST_FAILOVER: Final = {
     "mongodb": "mongodb, election timeout 1 s",
     "redis": "redis, node timeout 1 s",
@@ -75,30 +78,35 @@ def origin(page: str) -> str:
 
 
 def readme_table(comparison: str, faults: str) -> str:
-    """Format the median rates, with the highest in bold, and the longest wait after a kill."""
+    """Format the median rates, with the highest in bold, a p99, and the waits after faults."""
     rates = {key: cell.split()[0] for key, cell in cells(comparison, "per second").items()}
     measured = {store for _, store in rates}
     stores = {store: title for store, title in README_STORES.items() if store in measured}
-    notes = [f"Measured with {origin(comparison)}."]
+    tuning = []
     ratios = cells(comparison, "ringkv is")
     if mset := rates.get((BATCHES, REDIS_MSET)):
         rates[BATCHES, "redis"] = mset
         ratios[BATCHES, "redis"] = ratios[BATCHES, REDIS_MSET]
-        notes.append("Each Redis batch stays in one slot.")
+        tuning.append("Redis batches use one slot")
     rows = [
         [title, *rates_row([(workload, store) for store in stores], rates, ratios)]
         for title, workload in README_ROWS.items()
         if (workload, OURS) in rates
     ]
-    if any(LEVEL in cell for row in rows for cell in row):
-        notes.append("*Level* means within noise of the first column.")
-    notes += faster_reads(rates)
+    if p99 := {key: cell.split()[0] for key, cell in cells(comparison, "p99").items()}:
+        rows.append(["put, p99 (ms)", *(p99.get(("put", store), "-") for store in stores)])
     if origin(faults) == origin(comparison):  # figures of another release or machine do not fit in
-        waits = {key: f"{cell} s" for key, cell in cells(faults, "longest wait s").items()}
-        row = [waits.get(("kill -9", FAST_FAILOVER.get(store, store)), "-") for store in stores]
-        rows.append(["longest wait of a write after `kill -9`", *row])
+        waits = cells(faults, "longest wait s")
+        names = [FAST_FAILOVER.get(store, store) for store in stores]
+        for fault, title in README_FAULTS.items():
+            rows.append([title, *(waits.get((fault, name), "-") for name in names)])
         if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
-            notes.append(f"The failover timeout of {' and '.join(tuned)} is lowered to 1 s.")
+            tuning.append(f"{' and '.join(tuned)} failover timeouts are lowered to 1 s")
+    notes = [f"Measured with {origin(comparison)}; ≈ marks a difference within noise."]
+    if tuning:
+        notes.append(f"{'; '.join(tuning)}.")
+    if "mongodb" in stores:
+        notes.append("MongoDB is faster with possibly stale reads.")
     return f"{table(['', *stores.values()], rows)}\n{fill(' '.join(notes), LINE_WIDTH)}"
 
 
@@ -106,25 +114,9 @@ def rates_row(keys: list[tuple[str, str]], rates: Cells, ratios: Cells) -> list[
     """Format the rates of one workload, and mark those that are level with ringkv's."""
     figures = highest_in_bold([rates.get(key, "-") for key in keys])
     return [
-        f"{figure} ({LEVEL})" if ratios.get(key, "").startswith(LEVEL) else figure
+        f"≈{figure}" if ratios.get(key, "").startswith(LEVEL) else figure
         for key, figure in zip(keys, figures, strict=True)
     ]
-
-
-def faster_reads(rates: Cells) -> list[str]:
-    """Return sentences on the faster kinds of reads that the table does not show."""
-    notes = []
-    if repeated := rates.get((REPEATED_PAGE, OURS)):
-        notes.append(f"With 256 slots, scans read new ranges; repeated ones reach {repeated}.")
-    one, many, scans = (
-        rates.get((workload, MAJORITY_READS)) for workload in ("get", "get-64-tasks", SORTED_PAGE)
-    )
-    if one and many and scans:
-        notes.append(
-            "MongoDB uses linearizable reads. Its possibly stale majority reads "
-            f"reach {one} gets for one caller, {many} for 64, and {scans} keys in scans."
-        )
-    return notes
 
 
 def highest_in_bold(figures: list[str]) -> list[str]:

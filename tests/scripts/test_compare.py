@@ -26,6 +26,7 @@ from scripts.compare.bulk import BulkRow
 from scripts.compare.cases import CASES, MAIN, SIZES, YCSB, loads_of_round, loads_to_fill, make_load
 from scripts.compare.faults import PAUSE_S, Writer
 from scripts.compare.imports import values
+from scripts.compare.latency import LatencyRow
 from scripts.compare.ratios import Spread, ratio, spread
 from scripts.compare.redis_import import set_command, slot_of_key, write_import
 from scripts.compare.redis_phases import mset_groups
@@ -112,7 +113,7 @@ def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
     comparison = page(Comparison(MACHINE, samples=samples), [])
     kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)])
     assert "32 callers | **3,000** | 900 |\n" in readme_table(comparison, kills)
-    assert "`kill -9` | 0.25 s | - |\n" in readme_table(comparison, kills)
+    assert "`kill -9` (s) | 0.25 | - |\n" in readme_table(comparison, kills)
     assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
 
 
@@ -122,7 +123,7 @@ def test_the_summary_shows_the_fastest_batches_of_redis() -> None:
     comparison = page(Comparison(MACHINE, samples=samples), [])
     text = readme_table(comparison, faults.page(MACHINE, [], [], []))
     assert "| 30 | **50** |" in text
-    assert "Each Redis batch stays in one slot." in text
+    assert "Redis batches use one slot" in " ".join(text.split())
 
 
 def test_the_summary_has_ringkv_twice_and_one_figure_in_each_cell() -> None:
@@ -148,7 +149,7 @@ def test_stores_are_level_unless_one_wins_every_round() -> None:
         for number, rate in enumerate(rates)
     ]
     assert "| level: 0.60 (0.50 to 1.11) |" in page(Comparison(MACHINE, samples=samples), [])
-    assert "| 20 | **40** (level) | 19 |" in summary_of(samples)
+    assert "| 20 | ≈**40** | 19 |" in summary_of(samples)
 
 
 def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below() -> None:
@@ -160,10 +161,19 @@ def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below
     kills = [faults.FaultRow(name, "kill -9", wait_s, 0, 9, 0) for name, wait_s in waits_s.items()]
     text = summary_of(samples, kills)
     assert "| sorted scans of 100 keys | 10 | **20** |" in text
-    assert "repeated ones reach 30." in text
-    assert "reach 90 gets for one caller" in text
-    assert "`kill -9` | - | 2.00 s |" in text
-    assert "timeout of MongoDB is lowered" in text
+    assert "MongoDB is faster with possibly stale reads" in text
+    assert "`kill -9` (s) | - | 2.00 |" in text
+    assert "MongoDB failover timeouts are lowered" in text
+
+
+def test_the_summary_has_the_p99_of_single_puts_and_the_wait_beside_a_frozen_node():
+    samples = [sample(name, 0, 10, 1.0, "put") for name in ("ringkv", "etcd")]
+    latency = [LatencyRow("put", "ringkv", [1, 2, 9]), LatencyRow("put", "etcd", [1, 3, 9])]
+    comparison = page(Comparison(MACHINE, samples=samples, latency=latency), [])
+    frozen = faults.page(MACHINE, [], [], [faults.FaultRow("etcd", "freeze", 2, 0, 9, 0)])
+    text = readme_table(comparison, frozen)
+    assert "| put, p99 (ms) | 2.00 | 3.00 |" in text
+    assert "frozen node (s) | - | 2.00 |" in text
 
 
 def test_first_visits_are_far_from_all_pages_that_were_read_before() -> None:
