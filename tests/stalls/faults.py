@@ -97,7 +97,7 @@ FAULTS = {
     "lost": Fault(lambda site: site.network.drop(Mark.OF_N3), must_be_hidden=True),
     "frozen": Fault(freeze, must_be_hidden=True, had_effect=lambda _: processes.is_any_stopped()),
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
-    "NAT forgets": Fault(
+    "NAT timeout": Fault(
         lambda site: site.network.forget_connections(), must_be_hidden=True, runs_in_halves=True
     ),
     "handover": Fault(hand_over, must_be_hidden=True, had_effect=has_handed_over),

@@ -103,7 +103,7 @@ def check_plants():
 @click.option("--plants", is_flag=True, help="Instead, check that planted bugs fail their cells.")
 @page_option
 def main(rows, columns, plants, page):
-    """Run long-lived work against faults that stay, and print the longest pauses."""
+    """Run long-lived work against persistent faults, and print the longest pauses."""
     if not network.available():
         raise click.ClickException("this needs Linux, root, iproute2 and nftables")
     failures = check_plants() if plants else check_table(rows, columns, page)

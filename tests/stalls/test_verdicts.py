@@ -52,7 +52,7 @@ def test_a_cell_that_did_not_work_before_the_fault_fails():
 
 def test_the_table_shows_the_worse_of_busy_and_idle():
     assert str(worst([Verdict(Outcome.WENT_ON, 2), Verdict(Outcome.WENT_ON, 9)])) == "9"
-    assert str(worst([Verdict(Outcome.WENT_ON, 19), Verdict(Outcome.SAID_WHY, 4)])) == "says"
+    assert str(worst([Verdict(Outcome.WENT_ON, 19), Verdict(Outcome.SAID_WHY, 4)])) == "reported"
 
 
 def test_an_end_with_an_error_before_the_fault_fails():
