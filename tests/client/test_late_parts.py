@@ -9,6 +9,7 @@ import pytest
 
 import kvstore
 from kvstore.client.large_values import late_parts
+from kvstore.client.large_values.downloads import Content
 from kvstore.client.retry import ATTEMPT_S
 from kvstore.cluster.large_values import PART_BYTES, manifest_of, part_key
 from kvstore.cluster.operations import Get
@@ -111,3 +112,20 @@ async def test_a_write_that_waits_behind_a_late_part_is_retried_and_applied_once
         await until(lambda: slow.carried_bytes >= PIECE_BYTES, "the first bytes of a part")
         assert await db.incr(key, timeout=10) == 1  # a part needs twice that time
         assert await download == DATA
+
+
+async def test_a_node_that_was_on_time_is_asked_before_one_of_unknown_speed(tmp_path):
+    async with stored_behind_links(tmp_path, 3) as (db, links, primaries):
+        first = next(n for n in range(PARTS) if primaries[n] != primaries[n + 1])
+        late, fast = primaries[first : first + 2]
+        (unknown,) = links.keys() - {late, fast}
+        driver = db._driver
+        found = await driver.execute(Get(b"k"), b"k", driver.deadline(WAIT_S))
+        content = Content(driver.core, "k", found.record)
+        links[late].bytes_per_s = 50_000
+        links[unknown].carried_bytes = 0
+        begin, end = first * PART_BYTES, (first + 2) * PART_BYTES
+        for _ in range(10):
+            parts = await driver.run(content.read(begin, end, driver.deadline(WAIT_S)))
+            assert b"".join(parts) == DATA[begin:end]
+        assert links[unknown].carried_bytes < PART_BYTES

@@ -5,7 +5,8 @@ once that speed would have delivered all outstanding parts `LATE_FACTOR` times. 
 own link is the slow one, no reply is late and no part is sent twice.
 
 For the next `AVOID_S`, the parts of a late node are requested from other nodes, and no further
-reply counts as late. A part that no other node has is still read from the slow one.
+reply counts as late. The nodes that were on time are asked first, because the rest may be slower
+still. A part that no other node delivers is read from the late one.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ class _Downloads:
         self.steps: set[_Step] = set()
         self.received_bytes = 0
         self.slow_nodes: set[str] = set()
+        self.fast_nodes: set[str] = set()
         self.slow_until = -inf
 
 
@@ -81,7 +83,8 @@ def read_parts(core: ClientCore, keys: list[bytes], deadline: float) -> Flow[lis
         found = yield from _read_until_late(core, downloads, keys, deadline)
         deadline = max(deadline, core.now() + STEP_TIMEOUT_S_MIN)
     if missing := [key for key in keys if key not in found]:
-        found |= yield from _read_elsewhere(core, downloads.slow_nodes, missing, deadline)
+        found |= yield from _read_elsewhere(core, downloads, missing, deadline)
+        deadline = max(deadline, core.now() + STEP_TIMEOUT_S_MIN)
     if missing := [key for key in keys if key not in found]:
         found |= zip(missing, (yield from _read(core, missing, deadline)), strict=True)
     return [found[key] for key in keys]
@@ -113,10 +116,13 @@ def _read_until_late(
                 finally:
                     downloads.steps.discard(step)
                 found |= _found_in(sends, replies)
-                pairs = zip(sends, replies, strict=True)
+                pairs = [*zip(sends, replies, strict=True)]
                 late = {send.address for send, reply in pairs if reply is LATE}
                 if late:
                     downloads.slow_nodes = late
+                    downloads.fast_nodes = {
+                        send.address for send, reply in pairs if isinstance(reply, Response)
+                    }
                     downloads.slow_until = core.now() + AVOID_S
                     return found
                 action = flow.send(replies)
@@ -125,15 +131,17 @@ def _read_until_late(
 
 
 def _read_elsewhere(
-    core: ClientCore, slow_nodes: set[str], keys: list[bytes], deadline: float
+    core: ClientCore, downloads: _Downloads, keys: list[bytes], deadline: float
 ) -> Flow[dict[bytes, Outcome]]:
     """Ask other nodes in turn for the parts whose primary is slow; return those that they have."""
     table = core.table
+    slow_nodes = downloads.slow_nodes
     wanted = [key for key in keys if table.primaries[slot_of(key, table.slot_count)] in slow_nodes]
     others = [
         node for node in table.addresses if node not in slow_nodes and node not in table.avoided
     ]
     core.chance.shuffle(others)
+    others.sort(key=lambda node: node not in downloads.fast_nodes)
     found: dict[bytes, Outcome] = {}
     for address in others[:OTHER_NODES_MAX]:
         missing = [key for key in wanted if key not in found]
