@@ -1,1 +1,1 @@
-"""Bursts and lasting overloads, compared with the last release: `make bench NAME=overload`."""
+"""Bursts and lasting overloads: `make bench NAME=overload`."""

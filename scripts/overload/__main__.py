@@ -1,167 +1,173 @@
-"""Run the cases of the overload benchmark, with the last release and this one in turn.
+"""Measure parts of the overload benchmark, save their runs, and write the page from all saved runs.
 
-Each run has a new cluster, whose nodes and clients are of the same release. A starved node either
-keeps up or collapses, so those figures are medians of several runs.
+A closed loop is measured first, because its median sets the rates of the open loops. The other
+cases of a part, and the releases, then alternate.
 """
 
 from __future__ import annotations
 
-import json
-import os
 import re
-import signal
-import subprocess
+import shutil
 import sys
-import tempfile
-import time
-from contextlib import ExitStack
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
+import msgspec
 
 from scripts.build_gets import compile_gets
-from scripts.common.cluster import new_cluster, running
-from scripts.common.earlier_release import (
-    CHECKOUT,
-    LAST_RELEASE,
-    number_of,
-    running_from,
-    source_of,
-)
-from scripts.common.page import page_option, publish, table
-from scripts.common.processes import pid_of
+from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, number_of, source_of
+from scripts.common.loops import PhaseFailed
+from scripts.common.page import page_option
 from scripts.common.runner import measuring
+from scripts.compare import etcd
 from scripts.faults import slow_disk
-from scripts.overload import callers
-from scripts.overload.starvation import starved
+from scripts.overload.cases import CPU_SHARE, PARTS, Case
+from scripts.overload.report import Results, row, table_of, write_page
+from scripts.overload.runs import run_case
 
-SYNC_S: Final = 0.2
-RESTART_AFTER_S: Final = 3.0
-
-
-class Case(NamedTuple):
-    """One row of a table. `callers.main` explains the workload and its amount."""
-
-    load: str
-    nodes: int
-    workload: str
-    amount: int
-    restarts: bool = False
+THIS: Final = "this one"
+THIS_SOURCE: Final = {THIS: CHECKOUT}
 
 
-class Part(NamedTuple):
-    """One table. Its nodes either lack CPU time, or have slow disks."""
+class Benchmark:
+    """The results of each release, which are saved after every run."""
 
-    cases: list[Case]
-    starves: bool
-    runs: int
+    def __init__(self, file: Path, directory: Path, cpu_share: float) -> None:
+        self._cpu_share = cpu_share
+        self._file = file
+        self._directory = directory
+        self.releases: dict[str, Results] = {THIS: {}}
+        if file.exists():
+            self.releases = msgspec.json.decode(file.read_bytes(), type=dict[str, Results])
+        self.failures: list[str] = []
 
+    def measure(self, cases: list[Case], runs: int, sources: dict[str, Path]) -> None:
+        """Replace the runs of these cases. Also measure their closed loop, if it has no runs."""
+        for results, case in product(self.releases.values(), cases):
+            results.pop(case.name, None)
+        closed_loops = {case.closed_loop for case in cases if case.closed_loop}
+        missing = [case for case in closed_loops if case.name not in self.releases[THIS]]
+        for case in missing * runs:
+            self._run(case, THIS, CHECKOUT)
+        others = [case for case in cases if case not in closed_loops]
+        for case, (release, source) in product(others * runs, sources.items()):
+            self._run(case, release, source)
 
-def _steady(nodes: int, *rates: int) -> list[Case]:
-    return [Case(f"{rate:,} puts a second", nodes, "steady tasks", rate) for rate in rates]
+    def show(self, cases: list[Case]) -> None:
+        """Print a table of these cases, for all releases."""
+        rows = [
+            {"release": release} | row(case, results[case.name])
+            for case, (release, results) in product(cases, self.releases.items())
+            if case.name in results
+        ]
+        if rows:
+            click.echo(table_of(rows))
 
+    def _run(self, case: Case, release: str, source: Path) -> None:
+        if case.cpu_share:
+            case = replace(case, cpu_share=self._cpu_share)
+        try:
+            run = run_case(self._with_absolute_rate(case), source, self._directory)
+        except PhaseFailed as error:
+            self.failures.append(f"{case.name}, {release}: {error}")
+            click.echo(f"FAILED: {self.failures[-1]}", err=True)
+            return
+        self.releases.setdefault(release, {}).setdefault(case.name, []).append(run)
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        self._file.write_bytes(msgspec.json.format(msgspec.json.encode(self.releases)))
+        cells = {"release": release} | row(case, [run])
+        cells |= {"lag, s": f"{run.figures.lag_s:.2f}", "CPU": f"{run.cpu_share:.1%}"}
+        click.echo("; ".join(f"{name} {cell}" for name, cell in cells.items() if cell), err=True)
 
-_BURSTS: Final = [
-    Case("20,000 tasks", 1, "tasks", 20_000),
-    Case("20,000 tasks, restart", 3, "tasks", 20_000, restarts=True),
-    Case("20,000 tasks of four clients", 1, "tasks of four clients", 20_000),
-    Case("20,000 puts of 768 threads, restart", 1, "threads", 20_000, restarts=True),
-    Case("6 `put_many` beside HTTP", 1, "put_many", 6),
-    Case("6 `put_many` beside HTTP, restart", 3, "put_many", 6, restarts=True),
-]
-_THREADS: Final = [Case("768 threads", nodes, "steady threads", 768) for nodes in (1, 3)]
-
-PARTS: Final = {
-    "bursts": Part(_BURSTS, starves=False, runs=1),
-    "slow-disk": Part(_steady(1, 3_000, 8_000), starves=False, runs=1),
-    "one-node": Part(_steady(1, 1_000, 2_000, 5_000), starves=True, runs=5),
-    "three-nodes": Part(_steady(3, 1_000), starves=True, runs=5),
-    "batches": Part([Case("200 batches a second", 1, "steady batches", 200)], starves=True, runs=5),
-    "threads": Part(_THREADS, starves=True, runs=1),
-}
-
-
-def run_case(case: Case, source: Path, parent: Path, *, starves: bool) -> callers.Figures:
-    """Run a case once, with the release in the folder `source`."""
-    nodes_core, clients_core, *_ = sorted(os.sched_getaffinity(0))
-    with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory(dir=parent))
-        cluster = new_cluster(Path(directory), nodes=case.nodes)
-        for node in cluster.nodes:
-            node.prefix = running_from(source)
-        stack.enter_context(running(cluster))
-        first = cluster.nodes[0]
-        command = [*running_from(source), sys.executable, callers.__file__, case.workload]
-        command += [str(case.amount), cluster.url, f"{first.host}:{first.http_port}"]
-        clients = stack.enter_context(
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
-        )
-        stack.callback(clients.kill)
-        assert clients.stdin is not None
-        assert clients.stdout is not None
-        if not clients.stdout.readline():
-            raise click.ClickException(f"the clients of {case.load!r} could not connect")
-        pids = [pid_of(node) for node in cluster.nodes]
-        if starves:
-            os.sched_setaffinity(clients.pid, {clients_core})
-            stack.enter_context(starved(pids, nodes_core))
-        else:
-            stack.enter_context(slow_disk.slow_disk(pids, SYNC_S))
-        clients.stdin.write(b"start\n")
-        if case.restarts:
-            time.sleep(RESTART_AFTER_S)
-            first.signal(signal.SIGKILL)
-            first.stop()
-            cluster.start_node(first)
-        figures: callers.Figures = json.load(clients.stdout)
-        return figures
+    def _with_absolute_rate(self, case: Case) -> Case:
+        if case.closed_loop is None:
+            return case
+        runs = self.releases[THIS].get(case.closed_loop.name)
+        capacity = median(run.figures.successes_per_s for run in runs) if runs else 0
+        if not capacity:
+            raise PhaseFailed("the closed loop had no successes")
+        return replace(case, rate=case.rate * capacity, closed_loop=None)
 
 
-def _cell(runs: list[callers.Figures], name: str) -> str:
-    values = [run[name] for run in runs]
-    spread = f" ({min(values):,.0f} to {max(values):,.0f})" if min(values) < max(values) else ""
-    return f"{median(values):,.0f}{spread}"
+def _check_machine(cases: list[Case]) -> None:
+    if sys.platform != "linux":
+        raise click.ClickException("this needs Linux")
+    if any(case.cpu_share is None for case in cases) and not slow_disk.is_available():
+        raise click.ClickException("the parts bursts and slow-disk need root and strace")
+    if any(case.calls == "etcd puts" for case in cases) and not (shutil.which("etcd") and etcd.rpc):
+        raise click.ClickException("the part plot needs etcd and the Python package aetcd")
 
 
-def _compare(part: Part, sources: dict[str, Path], directory: Path) -> str:
-    """Run the cases of a part, and return its table."""
-    lines = []
-    figures: callers.Figures = {}
-    for case in part.cases:
-        results: dict[str, list[callers.Figures]] = {release: [] for release in sources}
-        for _ in range(part.runs):
-            for release, source in sources.items():
-                figures = run_case(case, source, directory, starves=part.starves)
-                results[release].append(figures)
-                shown = "; ".join(f"{name}: {value:,.1f}" for name, value in figures.items())
-                click.echo(f"{case.load}, {release}: {shown}", err=True)
-        for release, runs in results.items():
-            cells = [_cell(runs, name) for name in figures]
-            lines.append([case.load, str(case.nodes), release, *cells])
-    return table(["load", "nodes", "release", *figures], lines)
+def _last_source(directory: Path) -> dict[str, Path]:
+    source = source_of(LAST_RELEASE, directory / "source")
+    compile_gets(source)
+    return {number_of(source): source}
 
 
 @click.command()
 @click.option("--part", "names", type=click.Choice(list(PARTS)), multiple=True, default=list(PARTS))
 @click.option("--only", default="", help="A regular expression that selects loads. Writes no page.")
-@click.option("--runs", type=click.IntRange(1), help="Runs of each case.  [default: 1 or 5]")
+@click.option("--runs", type=click.IntRange(1), help="Runs of each case.  [default: 1, 3 or 5]")
+@click.option(
+    "--last-release",
+    is_flag=True,
+    help="Offer the tables' overloads to the last release too. The page does not show it.",
+)
+@click.option(
+    "--cpu-share",
+    type=click.FloatRange(0.01, 1),
+    default=CPU_SHARE,
+    show_default=True,
+    help="The CPU limit of each node, in cores. Use another --results for each limit.",
+)
+@click.option("--redraw", is_flag=True, help="Report the saved runs instead of measuring.")
+@click.option(
+    "--results",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default="var/bench-overload.json",
+    show_default=True,
+    help="The saved runs. Measuring a case replaces its runs.",
+)
 @page_option
-def main(names: tuple[str, ...], only: str, runs: int | None, page: Path | None) -> None:
-    """Compare bursts and lasting overloads with the last release. Takes about 25 minutes."""
-    if not slow_disk.is_available() or len(os.sched_getaffinity(0)) < 2:
-        raise click.ClickException("this needs Linux, two cores, root and strace")
+def main(
+    *,
+    names: tuple[str, ...],
+    only: str,
+    runs: int | None,
+    last_release: bool,
+    cpu_share: float,
+    redraw: bool,
+    results: Path,
+    page: Path | None,
+) -> None:
+    """Measure bursts and lasting overloads. Takes about 20 minutes, or 30 with the last release."""
+    parts = {
+        name: cases
+        for name, part in PARTS.items()
+        if name in names and (cases := [case for case in part.cases if re.search(only, case.name)])
+    }
+    if not parts:
+        raise click.ClickException(f"no load matches {only!r}")
+    if not redraw:
+        _check_machine([case for cases in parts.values() for case in cases])
+    elif not results.exists():
+        raise click.ClickException(f"{results} does not exist: run without --redraw first")
     with measuring() as directory:
-        source = source_of(LAST_RELEASE, directory / "source")
-        compile_gets(source)
-        sources = {number_of(source): source, "this one": CHECKOUT}
-        for name in names:
-            cases = [case for case in PARTS[name].cases if re.search(only, case.load)]
-            part = PARTS[name]._replace(cases=cases, runs=runs or PARTS[name].runs)
-            if cases:
-                settings = f"Median and range of {part.runs} runs." if part.runs > 1 else "One run."
-                publish(None if only else page, name, _compare(part, sources, directory), settings)
+        benchmark = Benchmark(results, directory, cpu_share)
+        compared = THIS_SOURCE | (_last_source(directory) if last_release else {})
+        for name, cases in parts.items():
+            if not redraw:
+                sources = THIS_SOURCE if name == "plot" else compared
+                benchmark.measure(cases, runs or PARTS[name].runs, sources)
+            benchmark.show(cases)
+    if benchmark.failures:
+        raise click.ClickException("\n".join(["these runs are not valid:", *benchmark.failures]))
+    if page is not None and not only:
+        write_page(page, benchmark.releases[THIS])
 
 
 if __name__ == "__main__":

@@ -1,0 +1,115 @@
+"""The cases of the overload benchmark, and the figures of a run.
+
+In a closed loop, each task waits for its call before it makes the next one, so the rate shows the
+capacity. In an open loop, calls begin at a fixed rate. In a burst, they all begin at once.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final, Literal
+
+SYNC_S: Final = 0.2
+CPU_SHARE: Final = 0.08
+
+Calls = Literal["puts", "batches", "HTTP puts", "blocking puts", "etcd puts"]
+
+
+@dataclass(frozen=True)
+class Case:
+    """A load, and the nodes that get it. Exactly one of `tasks`, `rate` and `burst` is set."""
+
+    calls: Calls
+    tasks: int = 0
+    rate: float = 0
+    """Calls a second, or a multiple of the measured rate of `closed_loop`."""
+    closed_loop: Case | None = None
+    burst: int = 0
+    clients: int = 16
+    nodes: int = 1
+    cpu_share: float | None = CPU_SHARE
+    """Each node's share of a core. Without a limit, each fsync takes `SYNC_S` instead."""
+    seconds: float = 8
+
+    @property
+    def name(self) -> str:
+        """The name in tables and in the file of results."""
+        if self.burst:
+            load = f"{self.burst:,} from {self.clients} clients"
+        elif self.tasks:
+            load = f"closed loop of {self.tasks}"
+        else:
+            load = f"{self.rate:g}x" if self.closed_loop else f"{self.rate:,.0f} a second"
+        nodes = f", {self.nodes} nodes" if self.nodes > 1 else ""
+        disk = "" if self.cpu_share else ", slow disk"
+        return f"{self.calls}{nodes}{disk}: {load}"
+
+    def times(self, *factors: float) -> list[Case]:
+        """Return open loops at multiples of this closed loop's rate."""
+        return [replace(self, tasks=0, rate=factor, closed_loop=self) for factor in factors]
+
+
+@dataclass(frozen=True)
+class Figures:
+    """What the generator has measured in one run."""
+
+    offered_per_s: float
+    successes_per_s: float
+    """In the second half of the load, when the queues have filled."""
+    median_s: float | None
+    """The latency of those successes, if there were any."""
+    calls: int
+    failed: int
+    """Includes the unknown outcomes."""
+    unknown: int
+    later_calls: int
+    later_failed: int
+    seconds: float
+    """Until the last call of the load had ended."""
+    lag_s: float
+    """The longest delay with which a call of an open loop began."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """The figures of a run, and its circumstances."""
+
+    figures: Figures
+    cpu_share: float
+    """The share of a core that the busiest node has used."""
+    cpu_limit: float | None
+    measured_with: str
+
+
+@dataclass(frozen=True)
+class Part:
+    """Cases that are measured together."""
+
+    cases: list[Case]
+    runs: int = 1
+
+
+_PUTS: Final = Case("puts", tasks=384)
+_PUTS_ON_THREE: Final = replace(_PUTS, nodes=3)
+_BATCHES: Final = Case("batches", tasks=128)
+_BATCHES_ON_THREE: Final = Case("batches", tasks=32, nodes=3)
+_HTTP: Final = Case("HTTP puts", tasks=64)
+_BURSTS: Final = [Case("puts", burst=5_000), Case("puts", burst=20_000, cpu_share=None)]
+
+_PLOTTED: Final = _PUTS.times(0.25, 0.5, 1, 2, 5)
+CURVES: Final = {
+    "ringkv": _PLOTTED,
+    "etcd": [replace(case, calls="etcd puts") for case in _PLOTTED],
+}
+
+PARTS: Final = {
+    "one-node": Part([_PUTS, *_PUTS.times(2, 5)], runs=5),
+    "plot": Part([*_PUTS.times(0.25, 0.5, 1), *CURVES["etcd"]], runs=3),  # the rest: one-node
+    "three-nodes": Part([_PUTS_ON_THREE, *_PUTS_ON_THREE.times(2, 5)], runs=5),
+    "batches": Part([_BATCHES, *_BATCHES.times(2, 5)], runs=5),
+    "bursts": Part([replace(case, clients=clients) for case in _BURSTS for clients in (4, 64)]),
+    "slow-disk": Part([Case("puts", rate=8_000, cpu_share=None)]),
+    "three-node-batches": Part([_BATCHES_ON_THREE, *_BATCHES_ON_THREE.times(5)]),
+    "http": Part([_HTTP, *_HTTP.times(5)]),
+    "threads": Part([Case("blocking puts", tasks=768, clients=48, nodes=3)]),
+}

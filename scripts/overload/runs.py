@@ -1,0 +1,105 @@
+"""Run a case once on new servers, and check that the run is valid."""
+
+from __future__ import annotations
+
+import os
+import select
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from typing import IO, TYPE_CHECKING, Final
+
+import msgspec
+
+from scripts.common.earlier_release import CHECKOUT
+from scripts.common.figures import cpu_s
+from scripts.common.loops import PhaseFailed
+from scripts.common.machine import measured_with
+from scripts.compare.processes import new_folder
+from scripts.faults.slow_disk import slow_disk
+from scripts.overload import servers
+from scripts.overload.cases import SYNC_S, Case, Run
+from scripts.overload.cpu_limit import CpuLimit
+from scripts.overload.generator import GENERATORS, Record, figures_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+GENERATOR_TIMEOUT_S: Final = 90
+CPU_TOLERANCE: Final = 1.25
+
+
+def run_case(case: Case, source: Path, parent: Path) -> Run:
+    """Run a case whose rate is in calls a second, with the release in the folder `source`.
+
+    Raises:
+        PhaseFailed: The run is not valid.
+    """
+    with ExitStack() as stack:
+        folder = stack.enter_context(new_folder(parent))
+        is_etcd = case.calls == "etcd puts"
+        address, pids = stack.enter_context(
+            servers.etcd(folder) if is_etcd else servers.ringkv(case, source, folder)
+        )
+        generators = [_start_generator(stack, case, source, address) for _ in range(GENERATORS)]
+        for _, output in generators:
+            _wait_for_line(output)
+        limits = []
+        if case.cpu_share:
+            limits = [CpuLimit(pid, case.cpu_share, n / len(pids)) for n, pid in enumerate(pids)]
+        else:
+            stack.enter_context(slow_disk(pids, SYNC_S))
+        begun = time.monotonic()
+        before_s = {pid: cpu_s(pid) for pid in pids}
+        for commands, _ in generators:
+            os.write(commands.fileno(), b"start\n")
+        for _, output in generators:
+            _wait_for_line(output, limits)
+        cpu_share = max(cpu_s(pid) - before_s[pid] for pid in pids) / (time.monotonic() - begun)
+        records = [msgspec.json.decode(output.readline(), type=Record) for _, output in generators]
+    run = Run(figures_of(case, records), cpu_share, case.cpu_share, measured_with())
+    check(case, run, reached_limit=all(limit.was_reached for limit in limits))
+    return run
+
+
+def check(case: Case, run: Run, *, reached_limit: bool) -> None:
+    """Raise `PhaseFailed` if nothing was done, or if the CPU limit had no effect."""
+    figures = run.figures
+    if figures.failed == figures.calls and figures.later_failed == figures.later_calls:
+        raise PhaseFailed("no call succeeded")
+    if not reached_limit:
+        raise PhaseFailed("a node never reached its CPU limit")
+    if case.cpu_share and run.cpu_share > CPU_TOLERANCE * case.cpu_share:
+        raise PhaseFailed(f"a node used {run.cpu_share:.1%} of a core, not {case.cpu_share:.0%}")
+
+
+def _start_generator(
+    stack: ExitStack, case: Case, source: Path, address: str
+) -> tuple[IO[bytes], IO[bytes]]:
+    """Start a generator that ends with the stack, and return its input and output."""
+    encoded = msgspec.json.encode(case).decode()
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-m", "scripts.overload.generator", encoded, address],
+        env=os.environ | {"PYTHONPATH": f"{source}:{CHECKOUT}"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    assert process.stdin is not None
+    assert process.stdout is not None
+    return process.stdin, process.stdout
+
+
+def _wait_for_line(output: IO[bytes], limits: Sequence[CpuLimit] = ()) -> None:
+    """Wait for the generator's next line, and enforce the limits meanwhile."""
+    deadline = time.monotonic() + GENERATOR_TIMEOUT_S
+    while (left_s := deadline - time.monotonic()) > 0:
+        wait_s = min((limit.enforce() for limit in limits), default=left_s)
+        if select.select([output], [], [], wait_s)[0]:
+            if output.readline():
+                return
+            raise PhaseFailed("the generator ended without figures")
+    raise PhaseFailed(f"the generator printed nothing for {GENERATOR_TIMEOUT_S} s")
