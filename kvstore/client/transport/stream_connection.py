@@ -11,7 +11,9 @@ import asyncio
 import socket
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, cast
+
+import msgspec
 
 from kvstore.client.exchange import (
     Answer,
@@ -54,7 +56,7 @@ FLUSH_DELAY_S_MAX: Final = 0.02
 """A longer delay between queueing and writing a request does not count as the node's silence."""
 
 
-class _Waiting(NamedTuple):
+class _Waiting(msgspec.Struct):
     """A request that waits for its reply: the future for the reply, and the request's timeouts."""
 
     answer: asyncio.Future[Reply]
@@ -253,8 +255,7 @@ class StreamConnection(asyncio.Protocol):
         is_transferring = bool(late) and self._is_transferring(now)
         for number, each in late.items():
             if is_transferring and now < each.deadline:
-                limit = min(each.deadline, now + STALL_TIMEOUT_S)
-                self._waiting[number] = each._replace(limit=limit)
+                each.limit = min(each.deadline, now + STALL_TIMEOUT_S)
                 continue
             del self._waiting[number]
             self._unanswered_since = min(self._unanswered_since, each.asked_at)
@@ -398,10 +399,10 @@ class StreamConnection(asyncio.Protocol):
 
     def _restart_timeouts(self, now: float) -> None:
         """Give the node its whole time for requests that a busy event loop sends only now."""
-        for number, each in self._waiting.items():
+        for each in self._waiting.values():
             if each.asked_at >= self._queued_at:
-                limit = min(each.deadline, each.limit + now - each.asked_at)
-                self._waiting[number] = each._replace(asked_at=now, limit=limit)
+                each.limit = min(each.deadline, each.limit + now - each.asked_at)
+                each.asked_at = now
 
     def _note_loss(self, why: str) -> None:
         self.lost = self.lost or why

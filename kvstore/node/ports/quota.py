@@ -92,14 +92,17 @@ class Quota:
         quota = self.operations if self._busy_s < TARGET_S else max(QUOTA_MIN, self._most_exempt)
         admitted: list[Frame] = []
         refused: list[Request] = []
+        singles = connection, False
+        batches = connection, True
         for frame in frames:
             if type(frame) is Request and not frame.system:
-                account = connection, len(frame.ops) > 1
+                count = len(frame.ops)
+                account = batches if count > 1 else singles
                 used = self._used.get(account, 0)
-                if used >= (2 * quota if frame.retry else quota):
+                if used >= quota and (not frame.retry or used >= 2 * quota):
                     refused.append(frame)
                     continue
-                self._used[account] = used + len(frame.ops)
+                self._used[account] = used + count
             admitted.append(frame)
         if refused:
             self.refusals_total += len(refused)
