@@ -69,7 +69,7 @@ def _test_prefixes(file: PurePosixPath) -> tuple[str, ...]:
         case ("cluster", *_):
             return ("tests/cluster/", "tests/simulation/")
         case ("kvstore", "http", "ui", *_):
-            return ("tests/http/", "tests/process/test_dashboard.py")
+            return ("tests/http/", "tests/process/monitoring/test_dashboard.py")
         case ("kvstore", "values", "typed", *_):
             return ("tests/values/", "tests/client/test_typed_")
         case ("kvstore", package, _, *_):
@@ -81,7 +81,7 @@ def _test_prefixes(file: PurePosixPath) -> tuple[str, ...]:
         case ("docs", *_) | ("README.md",):
             return ("tests/test_manual.py",)
         case ("examples", *_):
-            return ("tests/process/test_examples.py",)
+            return ("tests/process/manual/test_examples.py",)
         case _:
             return ()
 

@@ -106,11 +106,13 @@ def check_old_tests(directory: Path, *, only_changed: bool) -> list[str]:
 def is_duplicate(name: str, release: Path, checkout: Path) -> bool:
     """Return whether the checkout's own tests cover this entry of `FILES`.
 
-    They do if the file is unchanged, unless it reads the release's manual or examples.
+    They do if the file is unchanged, unless it reads the release's manual or examples. The file may
+    have moved into a subfolder, where the same `conftest.py` files apply.
     """
-    path = name.partition("::")[0]
+    path = Path(name.partition("::")[0])
     source = (release / path).read_bytes()
-    is_unchanged = (checkout / path).exists() and (checkout / path).read_bytes() == source
+    candidates = (checkout / path.parent).rglob(path.name)
+    is_unchanged = any(file.read_bytes() == source for file in candidates)
     return is_unchanged and b"ROOT" not in source
 
 

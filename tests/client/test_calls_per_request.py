@@ -1,8 +1,9 @@
 """How many Python calls one request takes in the blocking client and at the HTTP port.
 
 A call costs microseconds where the CPUs do other work too, as its code is no longer in their
-caches. The number of calls is the same on every machine. `tests/simulation/test_calls.py` counts
-those of the nodes and of the asyncio client.
+caches. The number of calls is the same on every machine.
+`tests/simulation/scenarios/requests/test_call_counts.py` counts those of the nodes and of the
+asyncio client.
 """
 
 from __future__ import annotations

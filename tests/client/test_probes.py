@@ -1,4 +1,7 @@
-"""The probes of the blocking transport. `tests/simulation/test_bursts.py` has those of asyncio."""
+"""The probes of the blocking transport.
+
+`tests/simulation/scenarios/slowness/test_bursts.py` has those of asyncio.
+"""
 
 from __future__ import annotations
 

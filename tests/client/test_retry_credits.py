@@ -11,7 +11,7 @@ from kvstore.client import flows, many
 from kvstore.client.exchange import Broken, TimedOut
 from kvstore.cluster.operations import NODE_OVERLOADED, Code, Deleted, Done, Failed
 from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure
-from tests.simulation import planted_retries
+from tests.simulation.planted import retries as planted_retries
 from tests.support.client_bench import NEWER, Bench
 
 QUEUE_FULL = Failed(Code.OVERLOADED, NODE_OVERLOADED, 50)

@@ -17,7 +17,7 @@ from kvstore.cluster.replication.messages import Step
 from kvstore.cluster.replication.reads import Reads
 from kvstore.cluster.replication.steps import CoordinationId, Finish, Lock
 from tests.cluster.test_rules_transactions import B2, B, Slots, put
-from tests.simulation import planted_reads
+from tests.simulation.planted import reads as planted_reads
 
 SLOT = 1
 """The slot of the keys `B` and `B2`."""

@@ -8,7 +8,7 @@ from kvstore.cluster.replication.messages import Chunk, Establish
 from kvstore.storage.engine import Table
 from tests.cluster.test_continued_copies import small_sizes  # noqa: F401
 from tests.cluster.test_long_logs import write
-from tests.simulation import planted_copies
+from tests.simulation.planted import copies as planted_copies
 from tests.support.core_harness import MEMBERS, Cluster
 
 SLOTS = 12

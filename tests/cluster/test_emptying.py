@@ -11,8 +11,8 @@ from kvstore.cluster.replication.survivors import held_copy, plan_rescues
 from kvstore.node.views.health import Health
 from tests.cluster.test_continued_copies import exchange, lose_primary, small_sizes  # noqa: F401
 from tests.cluster.test_long_logs import assert_equal, miss, write
-from tests.simulation.machines import SimClock
-from tests.simulation.process_loop import Universe
+from tests.simulation.runtime.machines import SimClock
+from tests.simulation.runtime.process_loop import Universe
 from tests.support.core_harness import SLOT, Cluster
 
 HALF_THE_SLOT_BYTES = 2_000

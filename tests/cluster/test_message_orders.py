@@ -3,7 +3,7 @@
 Messages arrive late, twice, in another order or never, and a crash keeps any prefix of the unsynced
 batches. Clients only increment, and retry through any node. So a lost write, a repeated write and a
 stale leader each leave a wrong number. Hypothesis reduces a failure to the few steps that matter,
-which a random walk (`tests.simulation.random_walk`) cannot do.
+which a random walk (`tests.simulation.walks.random_walk`) cannot do.
 """
 
 from __future__ import annotations

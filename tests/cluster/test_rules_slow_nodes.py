@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.cluster.replication.slow_nodes import SUSPECT_MS, SlowNodes, Standing, outliers
 from kvstore.cluster.replication.speeds import SpeedReport, Speeds, rounded_sync_ms
-from tests.simulation.planted_elections import growth_survives_a_reconnection
+from tests.simulation.planted.elections import growth_survives_a_reconnection
 from tests.support.core_harness import Cluster
 
 MINUTE_MS = 60_000

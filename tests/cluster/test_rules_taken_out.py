@@ -1,6 +1,6 @@
 """Each rule has a test that fails without it: these tests remove the rules.
 
-The planted bugs are those that the simulation has to find as well (`tests.simulation.planted`).
+The planted bugs are those that the simulation has to find as well (`tests/simulation/planted/`).
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from tests.cluster import test_rules_membership as membership
 from tests.cluster import test_rules_operating as operating
 from tests.cluster import test_rules_takeover as takeover
 from tests.cluster.scheduling import test_scrub as content
-from tests.simulation import planted, planted_logs
-from tests.simulation import planted_around as around
+from tests.simulation.planted import logs as planted_logs
+from tests.simulation.planted import other_layers as around
+from tests.simulation.planted import replication as planted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.simulation.planted import Plant
+    from tests.simulation.planted.replication import Plant
 
 RULES = [*range(1, 16), 18, 20]
 

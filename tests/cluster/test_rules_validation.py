@@ -25,7 +25,7 @@ from kvstore.cluster.replication.scan import position_of
 from kvstore.cluster.replication.steps import Lock
 from kvstore.cluster.replication.store import Damage
 from tests.cluster.test_rules_transactions import A, B, Slots, key_in, put
-from tests.simulation.test_transaction_races import renew_ballot_of_home
+from tests.simulation.scenarios.transactions.test_transaction_races import renew_ballot_of_home
 
 SEATS = [key_in(slot, b"seat:") for slot in range(3)]
 ONE_PRIMARY = [(1, 2, 3)] * 4

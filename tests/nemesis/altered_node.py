@@ -7,8 +7,8 @@ change while the node runs. Linux cannot set the wall clock of one process, and 
 would change the monotonic clock as well, so this module replaces the one method of the node that
 reads the wall clock.
 
-PLANT names a bug from `tests.simulation.planted` or `planted_transactions`, to check that a run
-finds it. LINKS is a file that maps the ports of other nodes to those of their proxies
+PLANT names a bug from `replication` or `transactions` in `tests/simulation/planted/`, to check that
+a run finds it. LINKS is a file that maps the ports of other nodes to those of their proxies
 (`tests.nemesis.proxies`). A dash stands for no bug and no proxies.
 
 SIGURG makes the node compact all its table files, as its writes would do sooner or later.
@@ -35,8 +35,8 @@ import rocksdict
 from kvstore.node import snapshots
 from kvstore.node.clock import SystemClock
 from kvstore.storage import rocksdb
-from tests.simulation import planted_transactions
-from tests.simulation.planted import PLANTS
+from tests.simulation.planted import transactions as planted_transactions
+from tests.simulation.planted.replication import PLANTS
 
 OFFSET: Final = struct.Struct("<q")
 NOTHING: Final = "-"

@@ -15,7 +15,7 @@ from kvstore.errors import Unavailable
 from tests.nemesis import tellers, wide_transactions
 from tests.nemesis.ledger import chunk_of
 from tests.nemesis.phantoms import read_state
-from tests.simulation import phantoms
+from tests.simulation.workloads import phantoms
 
 PAUSE_S = 3.0
 

@@ -24,8 +24,8 @@ import kvstore
 from kvstore.errors import CorruptValue, KVError, OutcomeUnknown, PartialFailure
 from tests.nemesis.http_client import HttpClient
 from tests.nemesis.ledger import EPOCH_S, Files, Ledger
-from tests.simulation.checkers import Batch, Delete, Get, Put
-from tests.simulation.workload import REFUSALS, TTL_S, Customer
+from tests.simulation.checkers.linearizability import Batch, Delete, Get, Put
+from tests.simulation.workloads.keys import REFUSALS, TTL_S, Customer
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from kvstore.client import AsyncClient, Client
-    from tests.simulation.machines import Caller
+    from tests.simulation.runtime.machines import Caller
 
 KINDS: Final = (
     *("put", "get", "get", "incr", "delete", "cas", "absent", "ttl", "touch", "batch", "many"),

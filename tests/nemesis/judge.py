@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tests.nemesis.ledger import NS, Row, read_rows
 from tests.nemesis.wide_transactions import PREFIX as WIDE
-from tests.simulation.checkers import Batch, Checker, Get, Put, Undecided, groups_of
+from tests.simulation.checkers.linearizability import Batch, Checker, Get, Put, Undecided, groups_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -15,17 +15,17 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
-from tests.simulation.checkers import Event
-from tests.simulation.workload import History
+from tests.simulation.checkers.linearizability import Event
+from tests.simulation.workloads.keys import History
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-    from tests.simulation.checkers import Action
+    from tests.simulation.checkers.linearizability import Action
 
 EPOCH_S: Final = 2.0
-"""Clients use new keys after this time: see `tests.simulation.workload.EPOCH_S`."""
+"""Clients use new keys after this time: see `tests.simulation.workloads.keys.EPOCH_S`."""
 
 CHUNK_EPOCHS: Final = 15
 NS: Final = 1_000_000_000

@@ -1,4 +1,4 @@
-"""The workloads of `tests.simulation.phantoms` on a real cluster, in a process of their own.
+"""The workloads of `tests.simulation.workloads.phantoms` on a real cluster, in their own process.
 
 They run under a tag and without one. Each worker of a root has its own client, because the
 competing transactions of one client wait for each other.
@@ -13,7 +13,7 @@ from random import Random
 
 import kvstore
 from tests.nemesis.clients import ERRORS_MAX, TIMEOUTS
-from tests.simulation.phantoms import ROOTS, WORKLOADS, Phantoms, Worker
+from tests.simulation.workloads.phantoms import ROOTS, WORKLOADS, Phantoms, Worker
 
 WORKERS = 3
 PAUSE_S = 0.05

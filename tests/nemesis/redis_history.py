@@ -3,7 +3,7 @@
 All keys of a *cell* are one object, because transactions connect them. Its state is a dictionary of
 tuples and numbers, and each operation is one or several commands that happen at one moment. The
 model below is that of Redis, in its plainest form. The search is that of all other histories
-(`tests.simulation.checkers`).
+(`tests.simulation.checkers.linearizability`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from redis import exceptions
 from redis.exceptions import ResponseError, WatchError
 
 from tests.nemesis.ledger import Ledger
-from tests.simulation.checkers import Checker
+from tests.simulation.checkers.linearizability import Checker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from redis.asyncio import Redis
 
-    from tests.simulation.checkers import Event, State
+    from tests.simulation.checkers.linearizability import Event, State
 
 LISTS: Final = ("a", "b")
 OPERATIONS: Final = 40

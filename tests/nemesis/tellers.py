@@ -1,4 +1,4 @@
-"""The tellers of `tests.simulation.bank` on a real cluster, in a process of their own.
+"""The tellers of `tests.simulation.workloads.bank` on a real cluster, in a process of their own.
 
 There are two banks: the accounts of one share a tag, and those of the other lie in several slots.
 """
@@ -12,7 +12,7 @@ import pytest
 
 import kvstore
 from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_S, TIMEOUTS
-from tests.simulation import bank
+from tests.simulation.workloads import bank
 
 TELLERS = 4
 PAUSE_S = 0.1

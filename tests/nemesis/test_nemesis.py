@@ -1,4 +1,4 @@
-"""The parts of `make nemesis`; `tests/process/test_nemesis_clients.py` runs its clients."""
+"""Parts of `make nemesis`; `tests/process/failures/test_nemesis_clients.py` runs its clients."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.nemesis.judge import LOOK, Span, Times, judge_chunk
 from tests.nemesis.ledger import CHUNK_EPOCHS, Files, Ledger, chunk_of, chunks_in, read_rows
 from tests.nemesis.nemesis import Outcome, stalled
 from tests.nemesis.watchers import Listener
-from tests.simulation.calm_cluster import CalmCluster
-from tests.simulation.checkers import Batch, Get, Incr, Put
+from tests.simulation.checkers.linearizability import Batch, Get, Incr, Put
+from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def test_an_unexplained_last_read_is_a_violation(history, key, seen):
 
 
 def test_an_undecided_history_fails_the_run(history, monkeypatch):
-    monkeypatch.setattr("tests.simulation.checkers.STEPS_MAX", 0)
+    monkeypatch.setattr("tests.simulation.checkers.linearizability.STEPS_MAX", 0)
     assert "gave up" in Outcome(judge_chunk(history, 0, [], 0.0), [KILL]).failures[0]
 
 

@@ -1,4 +1,4 @@
-"""Watches all keys during a run, and reports missed events like `tests.simulation.observer`.
+"""Watches all keys, and reports missed events like `tests.simulation.workloads.watches`.
 
 The observers have their own process. At the end of the run it gets the histories of all clients and
 the final values, and compares them with the events that the observers received. Each error of a
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 import kvstore
 from tests.nemesis.console import say
 from tests.nemesis.ledger import read_rows
-from tests.simulation.observer import Observer
+from tests.simulation.workloads.watches import Observer
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from kvstore.client.watch.watch import WatchEvent
     from kvstore.errors import KVError
-    from tests.simulation.machines import Caller
+    from tests.simulation.runtime.machines import Caller
 
 QUIET_S: Final = 1.0
 """Compare after this time without events. With a million operations a comparison takes seconds, and

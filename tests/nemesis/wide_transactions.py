@@ -15,8 +15,8 @@ import kvstore
 from kvstore.errors import OutcomeUnknown
 from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_S, CallerStandIn
 from tests.nemesis.ledger import CHUNK_EPOCHS, EPOCH_S, Files, Ledger
-from tests.simulation.checkers import Get, Put, Swap
-from tests.simulation.workload import REFUSALS, Customer
+from tests.simulation.checkers.linearizability import Get, Put, Swap
+from tests.simulation.workloads.keys import REFUSALS, Customer
 
 PREFIX = "wide/"
 WIDTH = 400

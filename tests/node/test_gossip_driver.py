@@ -13,8 +13,8 @@ from kvstore.cluster.gossip.messages import Ping, PingAck, PingNack, PingReq
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Sends, Swim
 from kvstore.node.gossip import GossipDriver
-from tests.simulation.network import Network
-from tests.simulation.process_loop import Process, Universe
+from tests.simulation.runtime.network import Network
+from tests.simulation.runtime.process_loop import Process, Universe
 from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from kvstore.node.ticker import REST_INTERVAL_S, TICK_INTERVAL_S, Ticker
-from tests.simulation.network import Network
-from tests.simulation.process_loop import Process, Universe, Violation
+from tests.simulation.runtime.network import Network
+from tests.simulation.runtime.process_loop import Process, Universe, Violation
 
 
 class TickerCalls:

@@ -244,6 +244,14 @@ def test_ci_runs_old_tests_that_changed_or_read_the_manual(old, new, runs, tmp_p
     assert is_duplicate("test_a.py::test", tmp_path / "old", tmp_path / "new") != runs
 
 
+@pytest.mark.parametrize(("folder", "runs"), [("process/client", False), ("client", True)])
+def test_ci_runs_old_tests_that_left_their_folder(folder, runs, tmp_path):
+    for place in (tmp_path / "old/process", tmp_path / "new" / folder):
+        place.mkdir(parents=True)
+        (place / "test_a.py").write_text("a")
+    assert is_duplicate("process/test_a.py", tmp_path / "old", tmp_path / "new") != runs
+
+
 def test_old_tests_that_use_private_names_are_removed(release):
     removed = Pruner(release).prune(release / "tests/test_old.py")
     tests = {name for name in removed if name.startswith("test_")}

@@ -15,10 +15,10 @@ from typing import NamedTuple
 import click
 
 from kvstore.errors import KVError, PartialFailure
-from tests.simulation.calm_cluster import CalmCluster
-from tests.simulation.cpu import CpuMachine
-from tests.simulation.machines import Caller
-from tests.simulation.plan import rng_of
+from tests.simulation.runtime.calm_cluster import CalmCluster
+from tests.simulation.runtime.cpu import CpuMachine
+from tests.simulation.runtime.machines import Caller
+from tests.simulation.search.plan import rng_of
 from tests.simulation.simulate import quiet
 
 CPU_SHARE = 0.026

@@ -18,8 +18,7 @@ from typing import NamedTuple
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tests.simulation.observer import changes_of
-from tests.simulation.plan import (
+from tests.simulation.search.plan import (
     Plan,
     draw_whole_plan,
     with_copies,
@@ -27,8 +26,9 @@ from tests.simulation.plan import (
     with_read_waits,
     with_speeds,
 )
-from tests.simulation.points import with_points
-from tests.simulation.shrink import Shrinker, run, story
+from tests.simulation.search.shrink import Shrinker, run, story
+from tests.simulation.workloads.points import with_points
+from tests.simulation.workloads.watches import changes_of
 
 RUN_SEEDS = 10
 """Seeds in one task of a worker."""

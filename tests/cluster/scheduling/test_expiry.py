@@ -27,8 +27,8 @@ from kvstore.cluster.replication.messages import Accept
 from kvstore.cluster.scheduling import expiry
 from kvstore.node.views.health import Health
 from kvstore.storage.engine import EngineError, Table, TableDamage
-from tests.simulation.machines import SimClock
-from tests.simulation.process_loop import Universe
+from tests.simulation.runtime.machines import SimClock
+from tests.simulation.runtime.process_loop import Universe
 from tests.support.cold_store import make_cold
 from tests.support.core_harness import SLOT, Cluster
 

@@ -22,7 +22,7 @@ from kvstore.client.exchange import Broken, NotSent
 from kvstore.cluster.operations import Code, Failed, Put
 from kvstore.errors import KVError
 from kvstore.wire.protocol import Request, Response
-from tests.simulation.calm_cluster import CalmCluster
+from tests.simulation.runtime.calm_cluster import CalmCluster
 
 WORKERS = 3
 TTL_S = 1.0

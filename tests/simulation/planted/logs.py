@@ -1,0 +1,147 @@
+"""Bugs to plant in long key logs (rule 20), and in what reads them in pages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from kvstore.cluster.replication import copying, key_log, survivors, transfer
+from kvstore.cluster.replication.difference import Difference
+from kvstore.cluster.replication.id_index import IdIndexes
+from kvstore.cluster.replication.reconfigure import is_ready
+from kvstore.cluster.replication.retention import Retention
+from kvstore.cluster.replication.slot import Slot
+
+if TYPE_CHECKING:
+    import pytest
+
+    from tests.simulation.planted.replication import Plant
+
+
+def log_claims_lost_entries(patch: pytest.MonkeyPatch) -> None:
+    """R20: a log that becomes long claims entries that it has removed while it was short."""
+    review = Retention.review
+
+    def bad(kept: Retention, slot: Slot, *rest: Any) -> int | None:
+        begin = review(kept, slot, *rest)
+        if begin and not slot.long_begin:
+            slot.long_begin = begin = 1
+        return begin
+
+    patch.setattr(Retention, "review", bad)
+
+
+def begin_not_stored(patch: pytest.MonkeyPatch) -> None:
+    """R20: after a restart a long log counts as short."""
+    restore = Slot.restore
+    patch.setattr(Slot, "restore", lambda s, row, *r: restore(s, replace(row, long_begin=0), *r))
+
+
+def begin_not_in_difference(patch: pytest.MonkeyPatch) -> None:
+    """R11: the receiver of a difference keeps its own first sequence."""
+    good = transfer.install
+
+    def bad(slot: Slot, content: Any, *rest: Any) -> None:
+        good(slot, replace(content, long_begin=slot.long_begin), *rest)
+
+    patch.setattr("kvstore.cluster.replication.transfer.install", bad)
+    patch.setattr("kvstore.cluster.replication.candidate.install", bad)
+
+
+def begin_not_in_copy(patch: pytest.MonkeyPatch) -> None:
+    """R11: a whole copy does not carry the first sequence."""
+    good = copying.begin_copy
+
+    def bad(slot: Slot, source: int, chunk: Any, head: Any, ctx: Any) -> Any:
+        return good(slot, source, chunk, replace(head, long_begin=0), ctx)
+
+    patch.setattr(copying, "begin_copy", bad)
+
+
+def trimmed_entries_not_sent(patch: pytest.MonkeyPatch) -> None:
+    """R11: a difference lacks the old entries that only the receiver has removed."""
+
+    def bad(source: key_log.Outline, receiver: key_log.Outline) -> int | None:
+        return key_log.common_sequence(source, receiver._replace(begin=source.begin))
+
+    patch.setattr("kvstore.cluster.replication.transfer.common_sequence", bad)
+    patch.setattr("kvstore.cluster.replication.candidate.common_sequence", bad)
+
+
+def begin_survives_rescue(patch: pytest.MonkeyPatch) -> None:
+    """R19: the log of a new era claims the entries of the lost one."""
+
+    def bad(slot: Slot, order: Any, ctx: Any) -> None:
+        begin = slot.long_begin
+        survivors.rescue(slot, order, ctx)
+        slot.long_begin = begin
+        slot.save(ctx)
+
+    patch.setattr("kvstore.cluster.slot_table.rescue", bad)
+
+
+def long_before_upgrade(patch: pytest.MonkeyPatch) -> None:
+    """R20: a log becomes long although a member is of an earlier release."""
+    patch.setattr(Retention, "may_be_long", lambda kept, slot: kept._me in kept.upgraded)
+
+
+def earlier_release_learns_long_log(patch: pytest.MonkeyPatch) -> None:
+    """R20: a node of an earlier release becomes a learner before the log is short."""
+
+    def bad(slot: Slot, primary: Any, step: Any, ctx: Any) -> bool:
+        return len(step.sets) == 1 or is_ready(slot, primary, step, ctx)
+
+    patch.setattr("kvstore.cluster.scheduling.moves.is_ready", bad)
+
+
+def page_keeps_older_record(patch: pytest.MonkeyPatch) -> None:
+    """R11: of a key that is in two pages of a difference, the first record stays."""
+    add = Difference.add
+
+    def bad(known: Difference, page: Any, now_ms: int) -> None:
+        before = dict(known.records)
+        add(known, page, now_ms)
+        known.records.update(before)
+
+    patch.setattr(Difference, "add", bad)
+
+
+def page_taken_for_all(patch: pytest.MonkeyPatch) -> None:
+    """R11: the first page of a difference is stored as if it were the whole."""
+    for module in ("transfer", "candidate"):
+        name = f"kvstore.cluster.replication.{module}.gather"
+        patch.setattr(name, lambda slot, sender, message, ctx: message.content)
+
+
+def index_not_complete(patch: pytest.MonkeyPatch) -> None:
+    """R5: the index of operation ids skips the entries for which a tick has no time."""
+    extend = IdIndexes.extend
+
+    def bad(indexes: IdIndexes, slot: Slot, index: Any) -> bool:
+        extend(indexes, slot, index)
+        index.last = slot.sequence
+        return True
+
+    patch.setattr(IdIndexes, "extend", bad)
+
+
+def watch_sees_one_page(patch: pytest.MonkeyPatch) -> None:
+    """A watcher gets the present record of a key that a later page of the log changes."""
+    patch.setattr("kvstore.cluster.replication.watches._is_newer", lambda *_, **__: False)
+
+
+OF_LOGS: list[Plant] = [
+    log_claims_lost_entries,
+    begin_not_stored,
+    begin_not_in_difference,
+    begin_not_in_copy,
+    trimmed_entries_not_sent,
+    begin_survives_rescue,
+    long_before_upgrade,
+    earlier_release_learns_long_log,
+    page_keeps_older_record,
+    page_taken_for_all,
+    index_not_complete,
+    watch_sees_one_page,
+]

@@ -1,0 +1,122 @@
+"""Recipes in virtual time, while their processes and the nodes are killed, frozen and cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvstore import recipes
+from kvstore.errors import KVError
+from tests.simulation.seeds import chunks
+from tests.simulation.workloads.worker_pool import WORKERS, Office
+
+TTL_S = 2.0
+
+
+@pytest.fixture(autouse=True)
+def virtual_time(monkeypatch):
+    """Let the recipes see the clock of the event loop that runs them."""
+
+    def monotonic():
+        loop = asyncio._get_running_loop()  # none in a thread that another test has left
+        return time.monotonic() if loop is None else loop.time()
+
+    clock = SimpleNamespace(monotonic=monotonic)
+    monkeypatch.setattr("kvstore.recipes.clock.time", clock)
+
+
+@pytest.mark.parametrize("seeds", chunks(30, size=1, quick=0))
+def test_a_lock_has_one_owner(seeds):
+    for seed in seeds:
+        locks: list[Any] = []
+        turns: list[tuple[int, Any]] = []
+
+        async def work(db, locks=locks, turns=turns):
+            lock = recipes.lock(db, "busy", ttl=TTL_S)
+            locks.append(lock)
+            while True:
+                try:
+                    async with lock:
+                        assert {each for each in locks if each.is_held} <= {lock}
+                        turns.append((lock.fence, lock))
+                        await asyncio.sleep(random.uniform(0.1, 0.4))
+                except recipes.LeaseLost:
+                    pass
+                except KVError:
+                    await asyncio.sleep(0.1)
+
+        office = Office(seed, work)
+        office.suffer()
+        office.cluster.pass_time(10)
+        fences = [fence for fence, _ in turns]
+        assert fences == sorted(set(fences))
+        turns.clear()
+        office.cluster.pass_time(10)
+        office.close()
+        shares = Counter(id(lock) for _, lock in turns)
+        assert len(shares) == WORKERS
+        assert max(shares.values()) - min(shares.values()) <= 1
+
+
+@pytest.mark.parametrize("seeds", chunks(30, size=1, quick=0))
+def test_each_job_is_done_and_no_failing_one_holds_up_the_others(seeds):
+    for seed in seeds:
+        begun: Counter[str] = Counter()
+        done: Counter[str] = Counter()
+        jobs = [f"job {number}" for number in range(80)]
+
+        async def work(db, begun=begun, done=done):
+            queue = recipes.queue(db, "busy", ttl=TTL_S, attempts=30, pause=0.1)
+            while True:
+                try:
+                    job = await queue.take()
+                    begun[job.value] += 1
+                    async with job:
+                        await asyncio.sleep(random.uniform(0, 1))
+                        if job.value == "bad":
+                            raise ValueError(job.value)
+                    done[job.value] += 1
+                except (ValueError, recipes.JobLost):
+                    pass
+                except KVError:
+                    await asyncio.sleep(0.1)
+
+        office = Office(seed, work)
+        queue = recipes.queue(office.cluster.caller.client, "busy")
+        for job in ("bad", *jobs[:40]):
+            office.cluster.call(queue.put(job))
+        office.suffer()
+        for job in jobs[40:]:
+            office.cluster.call(queue.put(job))
+        office.cluster.pass_time(60)
+        assert office.cluster.call(queue.waiting()) == 1  # the bad one
+        office.close()
+        assert set(begun) == {"bad", *jobs}
+        assert set(done.values()) == {1}
+
+
+@pytest.mark.long
+def test_without_faults_each_job_is_begun_once_and_in_order():
+    begun = []
+
+    async def work(db):
+        queue = recipes.queue(db, "calm")
+        while True:
+            async with await queue.take() as job:
+                begun.append(job.value)
+                await asyncio.sleep(0.01)
+
+    office = Office(1, work)
+    queue = recipes.queue(office.cluster.caller.client, "calm")
+    for number in range(100):
+        office.cluster.call(queue.put(number))
+    office.cluster.pass_time(10)
+    office.close()
+    assert sorted(begun) == list(range(100))
+    assert all(abs(place - number) < 4 * WORKERS for place, number in enumerate(begun))

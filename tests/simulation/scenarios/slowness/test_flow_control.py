@@ -1,0 +1,178 @@
+"""Overloaded nodes keep serving, and waiting calls end cleanly. Times are virtual."""
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+
+from kvstore import recipes
+from kvstore.client.transport.permits import Permits
+from kvstore.errors import Overloaded, Unavailable
+from kvstore.node.ports import quota
+from kvstore.node.routing.admission import Admission
+from kvstore.recipes.aio import hold
+from tests.simulation.overload import LoadedCluster
+from tests.simulation.scenarios.slowness.test_bursts import Site
+
+pytestmark = pytest.mark.long
+
+
+def no_quota(patch):
+    patch.setattr(quota, "TARGET_S", 1_000)
+
+
+def fixed_permits(patch):
+    patch.setattr(Permits, "_take_away", lambda *_, **__: None)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "cpu_share", "rate", "keys", "goodput_min", "plant"),
+    [
+        (1, 0.026, 1_500, 1, 120, None),
+        (3, 0.04, 1_500, 1, 120, None),
+        (1, 0.052, 250, 20, 20, None),
+        (1, 0.026, 1_500, 1, 120, no_quota),
+        (1, 0.026, 1_500, 1, 120, fixed_permits),
+    ],
+)
+def test_nodes_that_lack_cpu_time_keep_serving(
+    monkeypatch, nodes, cpu_share, rate, keys, goodput_min, plant
+):
+    if plant:
+        plant(monkeypatch)
+    cluster = LoadedCluster(nodes=nodes, cpu_share=cpu_share, seed=nodes + keys)
+    outcomes = cluster.offer(rate, seconds=4, keys=keys)
+    unknown_share = outcomes.errors["OutcomeUnknown"] / (4 * rate)
+    holds = outcomes.goodput > goodput_min and unknown_share <= 0.01
+    assert holds == (plant is None), outcomes
+    if holds:
+        assert outcomes.errors.most_common(1)[0][0] == "Overloaded"
+        assert not cluster.offer(16, seconds=1).errors
+
+
+def assert_all_permits_returned(site):
+    for flow in site.db._driver.transport._flows.values():
+        assert flow.permits.used == flow.waiters == len(flow.permits.line) == 0
+
+
+def test_bursts_of_several_clients_finish():
+    site = Site(nodes=1)
+    site.set_sync_time(0.2)
+    tasks = site.start("own", 2_000)
+    for number in range(3):
+        tasks += site.start(f"client-{number}", 2_000, caller=site.another_caller())
+    assert site.finish(tasks).errors == []
+    assert_all_permits_returned(site)
+
+
+@pytest.fixture
+def refusing(monkeypatch):
+    """Three nodes, of which the last refuses every request of a client."""
+    site = Site()
+    busy = site.machines[-1].node.admission
+    refusal = Admission.refusal
+    monkeypatch.setattr(Admission, "admits_small", lambda *_: False)
+    monkeypatch.setattr(
+        Admission,
+        "refusal",
+        lambda self, *rest: self._new_overload_error() if self is busy else refusal(self, *rest),
+    )
+    return site
+
+
+def test_calls_that_wait_in_vain_raise_overloaded_and_write_nothing(refusing):
+    calls = refusing.finish(refusing.start("key", 300, timeout=2))
+    assert {*map(type, calls.errors)} == {Overloaded}
+    assert 1.9 < calls.longest_s < 2.1
+    stored = refusing.call(refusing.db.get_many([f"key:{n}" for n in range(300)]))
+    assert len(stored) == 300 - len(calls.errors)
+    assert_all_permits_returned(refusing)
+
+
+def test_no_part_of_a_batch_is_sent_while_one_has_to_wait(refusing):
+    refusing.start("ahead", 300)
+    refusing.pass_time(0.5)
+    batch = {f"batch:{n}": n for n in range(30)}
+    task = refusing.caller.process.spawn(refusing.db.put_many(batch, timeout=1))
+    refusing.pass_time(1.1)
+    assert "overloaded" in str(task.exception())
+    other = refusing.another_caller()
+    read = other.process.spawn(other.client.get_many(batch))
+    refusing.pass_time(1)
+    assert read.result() == {}
+
+
+def test_cancelled_calls_return_their_permits(refusing):
+    tasks = refusing.start("key", 300)
+    for task in tasks:
+        refusing.pass_time(0.001)
+        refusing.caller.process.run_within(task.cancel)
+    refusing.pass_time(0.01)
+    assert_all_permits_returned(refusing)
+
+
+@pytest.mark.parametrize("skips_the_line", [True, False])
+def test_a_lock_outlasts_a_burst_of_its_client(monkeypatch, skips_the_line):
+    if not skips_the_line:
+        monkeypatch.setattr(hold, "urgently", nullcontext)
+    site = Site(nodes=1)
+    monkeypatch.setattr(hold, "boot_time", site.caller.process.time)
+    site.db._driver.transport._flows.clear()
+    site.db._driver.transport._flows._limit_max = 16
+    site.set_sync_time(0.2)
+
+    async def is_held_afterwards():
+        lock = recipes.lock(site.db, "lock", ttl=3)
+        await lock.acquire()
+        await asyncio.gather(*(site.db.put(f"key:{n}", n, timeout=60) for n in range(400)))
+        return lock.is_held
+
+    task = site.caller.process.spawn(is_held_afterwards())
+    site.pass_time(15)
+    assert task.result() == skips_the_line
+
+
+def test_a_refused_part_of_a_batch_does_not_hold_up_the_retry_of_another(refusing):
+    process = refusing.caller.process
+    refusing.set_sync_time(0.1)
+    task = process.spawn(refusing.db.put_many({f"batch:{n}": n for n in range(30)}, timeout=5))
+    refusing.pass_time(0.05)
+    connections = refusing.db._driver.transport._connections
+    process.run_within(lambda: connections[min(connections)].close("reset"))
+    refusing.pass_time(5.1)
+    assert {*map(type, task.exception().errors.values())} == {Overloaded}
+
+
+def test_a_call_with_too_short_a_timeout_takes_no_permit_away():
+    site = Site(nodes=1)
+    site.caller.process.network.delay_seconds = 0.05
+    assert site.finish(site.start("hasty", 1, timeout=0.01)).errors
+    assert site.finish(site.start("many", 1_000)).longest_s < 0.2
+
+
+def test_permits_return_while_slow_requests_hold_all_of_them():
+    site = Site(nodes=1)
+    (flow,) = site.db._driver.transport._flows.values()
+    flow.permits.used = 8
+    flow.permits.note_refusal(site.caller.process.time())
+    assert site.finish(site.start("waiting", 1, timeout=2)).errors == []
+
+
+def test_calls_that_waited_for_a_busy_node_raise_overloaded_also_if_it_then_stalls(refusing):
+    tasks = refusing.start("key", 300, timeout=3)
+    refusing.pass_time(0.5)
+    for machine in refusing.machines:
+        machine.process.pause()
+    errors = refusing.finish(tasks).errors
+    assert sum(type(error) is Overloaded for error in errors) > 0.9 * len(errors)
+
+
+def test_an_old_refusal_does_not_make_a_frozen_node_seem_overloaded(refusing):
+    assert refusing.finish(refusing.start("refused", 30, timeout=1)).errors
+    refusing.pass_time(10)
+    for machine in refusing.machines:
+        machine.process.pause()
+    refusing.start("sent", 300, timeout=3)
+    refusing.pass_time(1)
+    errors = refusing.finish(refusing.start("unsent", 300, timeout=3)).errors
+    assert {*map(type, errors)} == {Unavailable}

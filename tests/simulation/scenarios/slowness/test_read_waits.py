@@ -1,0 +1,73 @@
+"""Reads of a simulated disk block their node, which then serves large requests in slices."""
+
+import asyncio
+
+import pytest
+
+from kvstore.node.routing import router
+from tests.simulation.runtime.calm_cluster import CalmCluster
+from tests.simulation.runtime.process_loop import Violation
+from tests.simulation.search.plan import draw_plan, with_read_waits
+from tests.simulation.search.world import World
+from tests.simulation.simulate import plan_of, quiet
+
+
+def test_a_get_is_answered_after_its_read():
+    cluster = CalmCluster(8, nodes=1)
+    db = cluster.caller.client
+    cluster.call(db.put("key", 1))
+    cluster.slow_down_reads(0.02)
+    begun = cluster.universe.now
+    assert cluster.call(db.get("key")) == 1
+    assert cluster.universe.now - begun == pytest.approx(0.02, abs=0.002)
+
+
+@pytest.mark.parametrize(("read_seconds", "values"), [(0, {"old"}), (0.001, {"old", "new"})])
+def test_writes_run_between_the_slices_of_a_cold_read(read_seconds, values):
+    cluster = CalmCluster(8, nodes=1)
+    db = cluster.caller.client
+    keys = [f"key:{number}" for number in range(60)]
+    cluster.call(db.put_many(dict.fromkeys(keys, "old")))
+    cluster.slow_down_reads(read_seconds)
+
+    async def write_during_read():
+        reading = asyncio.create_task(db.get_many(keys))
+        await asyncio.sleep(0.015)
+        await db.put(keys[-1], "new")
+        return await reading
+
+    assert set(cluster.call(write_during_read()).values()) == values
+
+
+def worlds_with_read_waits(seeds):
+    quiet()
+    plans = {seed: with_read_waits(seed, draw_plan(seed)) for seed in range(seeds)}
+    return (World(seed, plan) for seed, plan in plans.items() if plan.read_seconds)
+
+
+def test_some_seeds_draw_read_waits_and_snapshot_reads():
+    plans = map(plan_of, range(100))
+    assert 10 < sum(plan.read_seconds > 0 and plan.snapshot_reads for plan in plans) < 50
+
+
+@pytest.mark.long
+def test_the_nodes_of_a_seed_wait_for_their_reads():
+    world = next(worlds_with_read_waits(10))
+    world.run()
+    assert all(node.store.waited_us() > 0 for _, node in world.nodes())
+
+
+@pytest.mark.long
+def test_seeds_find_a_snapshot_that_is_read_in_slices(monkeypatch):
+    def only_claim_snapshots(self, requests):
+        for pending in requests:
+            if pending.request.snapshot:
+                pending.snapshot_count = len(pending.request.ops)
+        begin(self, requests)
+
+    begin = router.Router._begin
+    monkeypatch.setattr(router.Router, "_begin", only_claim_snapshots)
+    monkeypatch.setattr(router, "snapshot_read_of", lambda *_: None)
+    with pytest.raises(Violation, match=r"(?s)not linearizable.*\{s@"):  # noqa: PT012
+        for world in worlds_with_read_waits(50):
+            world.run()

@@ -1,0 +1,266 @@
+"""The random walks with long key logs (rule 20), in sizes that a few dozen writes reach.
+
+Each node has budgets of its own, and they change. Pages have one entry, indexes grow by one entry
+in a tick, and disks run out of room for copies. Some nodes are of an earlier release: they neither
+send nor read what rule 20 adds to the messages, until they are upgraded by a restart. A node learns
+late, or not at all, which release another one has.
+
+Beside the clients of other walks, one repeats a few operation ids without ``seen``. In the end one
+node goes on alone (rule 19), and all writes are sent again.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from random import Random
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore.cluster.operations import Code, Delete, Deleted, Done, Failed, Incr, Number
+from kvstore.cluster.records import unpack_version
+from kvstore.cluster.replication import difference, id_index, key_log, retention, transfer
+from kvstore.cluster.replication.key_log import decode_entry
+from kvstore.cluster.replication.messages import (
+    Accept,
+    Chunk,
+    Gap,
+    Install,
+    More,
+    Promise,
+    Pulled,
+)
+from kvstore.cluster.replication.slot import Call
+from kvstore.cluster.replication.survivors import Rescue, held_copy
+from kvstore.cluster.scheduling import digest, key_logs
+from tests.simulation.runtime.process_loop import Violation
+from tests.simulation.walks.moving import MovingWorld
+from tests.simulation.walks.random_walk import SLOT, SimNode, World
+from tests.simulation.walks.test_random_walk import BusyWorld
+from tests.simulation.walks.test_rot import RottingWorld
+from tests.simulation.walks.test_watch_walk import WatchedWorld
+
+if TYPE_CHECKING:
+    from kvstore.cluster.ballot import Position
+    from kvstore.cluster.operations import Result
+    from kvstore.cluster.replication.outputs import Redirect
+
+REPEATER = 8
+"""The client that sends no ``seen``."""
+
+REPEAT_RATE = 0.08
+NEWS_RATE = 0.05
+PLENTY = 1 << 40
+
+
+def as_earlier_release(message: Any) -> Any:
+    """Return a message as an earlier release writes or reads it."""
+    match message:
+        case Accept():
+            return replace(message, long_begin=None)
+        case Gap() | Promise():
+            return replace(message, long_begin=0)
+        case Install() | Pulled():
+            if message.content.after is not None or not message.content.is_last:
+                raise Violation("an earlier release takes a page for the whole difference")
+            return replace(message, content=replace(message.content, long_begin=0))
+        case Chunk() if message.head is not None:
+            return replace(message, head=replace(message.head, long_begin=0))
+        case More():
+            raise Violation("an earlier release does not know this message")
+        case _:
+            return message
+
+
+class LongLogs(World):
+    """What the walks with long logs share."""
+
+    earlier_shares: tuple[float, ...] = (0, 0, 0, 0.3)
+    budgets: tuple[int, ...] = (0, 1_000, PLENTY, PLENTY)
+    ages_ms: tuple[int, ...] = (0, 500, PLENTY, PLENTY)
+
+    def __post_init__(self) -> None:
+        self.releases: dict[int, bool] = {}
+        """Node -> whether it is upgraded."""
+        self.earlier_share = Random(self.seed).choice(self.earlier_shares)
+        self.begins: dict[Position, int] = {}
+        self.repeated = 0
+        self.informed: dict[int, int] = {}
+        """Node -> the start at which it was last told."""
+        super().__post_init__()
+
+    def is_upgraded(self, me: int) -> bool:
+        if me not in self.releases:
+            self.releases[me] = self.rng.random() >= self.earlier_share
+        return self.releases[me]
+
+    def send(self, sender: int, to: int, message: Any) -> None:
+        if not (self.is_upgraded(sender) and self.is_upgraded(to)):
+            message = as_earlier_release(message)
+        super().send(sender, to, message)
+
+    def inform(self, node: SimNode, *, of_earlier: bool) -> None:
+        """Give a node new budgets, and tell it the releases of the others."""
+        rng, logs = self.rng, node.table.key_logs
+        self.informed[node.me] = node.epoch
+        logs.retention.budget_bytes = rng.choice(self.budgets)
+        logs.retention.age_ms_max = rng.choice(self.ages_ms)
+        if self.is_upgraded(node.me):
+            upgraded = [me for me in self.ids if self.is_upgraded(me)]
+            logs.set_releases(upgraded, has_earlier=of_earlier and upgraded != self.ids)
+
+    def step(self) -> None:
+        rng = self.rng
+        for node in self.nodes:
+            if self.informed.get(node.me) != node.epoch and rng.random() < 0.5:
+                self.inform(node, of_earlier=False)
+        if rng.random() < NEWS_RATE:
+            node = rng.choice(self.nodes)
+            if not self.is_upgraded(node.me) and rng.random() < 0.3:
+                node.crash()
+                self.releases[node.me] = True
+            self.inform(node, of_earlier=self.repeated > 10 and rng.random() < 0.7)
+            node.table.set_full(full=False, spare_bytes=rng.choice((300, 1_000, PLENTY, PLENTY)))
+        if rng.random() < REPEAT_RATE:
+            self.repeat()
+        super().step()
+
+    def repeat(self) -> None:
+        """Send a new write without ``seen``, or one of the last ones again."""
+        self.repeated += self.rng.random() < 0.7
+        number = max(self.repeated - self.rng.choice((0, 0, 0, 3, 9)), 0)
+        key = b"repeated %d" % (number % 4)
+        operation = Incr(key, 1) if number % 3 else Delete(key)
+        for node in self.nodes:
+            node.table.submit([Call(SLOT, operation, REPEATER, number, b"", False, None)])
+
+    def answer(self, ticket: Any, result: Result) -> None:
+        if ticket is not None:
+            super().answer(ticket, result)
+
+    def moved(self, moved: Redirect) -> None:
+        if moved.ticket is not None:
+            super().moved(moved)
+
+    def heal(self) -> None:
+        for node in self.nodes:
+            self.inform(node, of_earlier=bool(self.history))  # not before the walk
+            node.table.set_full(full=False, spare_bytes=PLENTY)
+        super().heal()
+
+    def content(self, node: SimNode) -> Any:
+        content = super().content(node)
+        slot = node.table.slots[SLOT]
+        assert slot is not None
+        if slot.position not in self.begins:
+            self.begins[slot.position] = slot.log_begin
+            if slot.log_begin < self.begins.get((slot.established, slot.sequence - 1), 0):
+                raise Violation(f"the log of {node.me} begins earlier at {slot.position}")
+            entries = [decode_entry(raw) for _, raw in content[1]]
+            ids = [(entry.client, entry.number) for entry in entries if entry.number]
+            if len(set(ids)) < len(ids):
+                raise Violation(f"{node.me} has carried out an operation twice: {ids}")
+            if slot.long_begin and not all(map(self.is_upgraded, slot.config.everyone)):
+                raise Violation(f"{slot.config} has a long log and an earlier release")
+        return content
+
+    def judge(self) -> None:
+        super().judge()
+        self.go_on_alone(self.node(self.leader()))
+
+    def go_on_alone(self, node: SimNode) -> None:
+        """Begin a new era, in which no earlier write may happen again (R19)."""
+        node.end_tick()
+        node.sync()
+        node.start()
+        table = node.table
+        table.set_owners([(node.me,)] * table.slot_count)
+        table.rescue(Rescue(SLOT, 1, (node.me,), held_copy(table.slots[SLOT])))
+        done = [op for op in self.history if isinstance(op.result, Done | Number)]
+        answers = []
+        for _ in range(10):
+            out = table.take_outputs()
+            answers += out.answers
+            table.receive(node.me, out.after_fsync[node.me])
+            if table.leader_of(SLOT) == node.me:
+                table.submit([self.call(op, retry=True) for op in done])
+                done = []
+        assert not done, "the rescued slot is not served"
+        for (op, _, _), result in answers:
+            if not isinstance(result, Failed) or result.code is not Code.UNKNOWN:
+                raise Violation(f"{op.operation} of the lost era is answered with {result}")
+
+
+class LongBusyWorld(LongLogs, BusyWorld):
+    """Many operations between faults."""
+
+
+class LongMovingWorld(LongLogs, MovingWorld):
+    """Slots move, also to nodes of an earlier release."""
+
+    earlier_shares = (0, 0.7)
+
+    def is_upgraded(self, me: int) -> bool:
+        """The first owners are, so that the log is long when it has to move."""
+        return me in self.first_owners() or super().is_upgraded(me)
+
+
+class LongRottingWorld(LongLogs, RottingWorld):
+    """Damaged copies are replaced."""
+
+
+class LongWatchedWorld(LongLogs, WatchedWorld):
+    """Watchers replay a log that keeps everything, page by page."""
+
+    earlier_shares = (0,)
+    budgets = ages_ms = (PLENTY,)
+
+    def check(self) -> None:
+        for node in self.nodes:
+            if self.informed.get(node.me) != node.epoch:
+                self.inform(node, of_earlier=True)
+        super().check()
+
+    def judge_mirror(self, listener: Any, records: dict[bytes, bytes]) -> None:
+        super().judge_mirror(listener, records)
+        node = self.nodes[0]
+        log = dict(node.store.log_entries(node.table.slots[SLOT].prefix, 0))
+        for changed in listener.heard:
+            entry = decode_entry(log[unpack_version(changed.version).sequence])
+            is_delete = isinstance(entry.result, Deleted)
+            if not is_delete and any(record is None for _, record in changed.changes):
+                raise Violation(f"{changed} was no delete")
+
+
+WALKS = (*[LongBusyWorld, LongMovingWorld] * 2, LongWatchedWorld, LongRottingWorld)
+
+
+def walk_with_long_logs(seed: int) -> LongLogs:
+    """Run one walk, and return it.
+
+    Raises:
+        AssertionError: a promise was broken.
+    """
+    rng = Random(f"{seed} long logs")
+    kind = rng.choice(WALKS)
+    keeps_all = kind is LongWatchedWorld
+    sizes = [
+        (key_log, "KEY_LOG_ENTRIES_MAX", rng.choice((1, 3))),
+        (key_log, "KEY_LOG_EVICTION_STEP", 1),
+        (key_log, "LOG_PAGE_BYTES", rng.choice((1, 100, 1_000))),
+        (retention, "CLUSTER_ENTRIES_MIN", rng.choice((0, 6))),
+        (retention, "SLOT_ENTRIES_MAX", PLENTY if keeps_all else rng.choice((10, PLENTY))),
+        (id_index, "TICK_ENTRIES_MAX", rng.choice((2, 1_000))),
+        (key_logs, "TRIMMED_ENTRIES_MAX", rng.choice((3, 1_000))),
+        (transfer, "CHUNK_BYTES", rng.choice((1, 1_000))),
+        (transfer, "PAGE_BYTES", rng.choice((100, 1_000_000))),
+        (difference, "DIFFERENCE_BYTES_MAX", rng.choice((2_000, PLENTY, PLENTY))),
+        (digest, "RANGE_BYTES", rng.choice((300, 65_536))),
+    ]
+    with ExitStack() as stack:
+        for module, name, value in sizes:
+            stack.enter_context(patch.object(module, name, value))
+        world = kind(seed)
+        world.run()
+    return world
