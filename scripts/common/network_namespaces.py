@@ -150,17 +150,17 @@ class Namespaces:
         """Cut a node off: no packet leaves or reaches it."""
         self.run(f"bridge link set dev {bridge_port(number)} state 0")
 
-    def mend(self, number: int) -> None:
+    def heal(self, number: int) -> None:
         """Undo `cut`."""
         self.run(f"bridge link set dev {bridge_port(number)} state 3")
 
-    def lose(self, sender: int, receiver: int) -> None:
-        """Lose all packets from one node to another, but none in the other direction."""
+    def drop(self, sender: int, receiver: int) -> None:
+        """Drop all packets from one node to another, but none in the other direction."""
         entry = f"{self.host(receiver)} lladdr {UNUSED_HARDWARE_ADDRESS} nud permanent"
         self.run(f"ip neigh replace {entry} dev {NODE_DEVICE}", node=sender)
 
-    def find(self, sender: int, receiver: int) -> None:
-        """Undo `lose`."""
+    def stop_dropping(self, sender: int, receiver: int) -> None:
+        """Undo `drop`."""
         self.run(f"ip neigh del {self.host(receiver)} dev {NODE_DEVICE}", node=sender, check=False)
 
     def slow(self, number: int) -> None:
@@ -169,7 +169,7 @@ class Namespaces:
             if self.run(f"tc qdisc replace dev {bridge_port(number)} root {way}", check=False):
                 return
 
-    def hasten(self, number: int) -> None:
+    def remove_delay(self, number: int) -> None:
         """Undo `slow`."""
         self.run(f"tc qdisc del dev {bridge_port(number)} root", check=False)
 

@@ -161,10 +161,10 @@ def fill_disk(site: Site) -> str:
 
 def cut_one_way(site: Site) -> str:
     """Lose what the first node sends to the third, but nothing in the other direction."""
-    site.network.lose(1, 3)
+    site.network.drop(1, 3)
     said = site.wait_problem("cut-links")
     time.sleep(WATCHED_S)
-    site.network.find(1, 3)
+    site.network.stop_dropping(1, 3)
     return said
 
 
@@ -173,7 +173,7 @@ def cut_off(site: Site) -> str:
     site.network.cut(1)
     said = site.wait_problem("dead-nodes")
     time.sleep(WATCHED_S)
-    site.network.mend(1)
+    site.network.heal(1)
     return said
 
 
@@ -181,14 +181,14 @@ def cut_for_long(site: Site) -> str:
     """Cut the third node off from the others, while somebody watches the status."""
     links = [(1, 3), (3, 1), (2, 3), (3, 2)]
     for link in links:
-        site.network.lose(*link)
+        site.network.drop(*link)
     end = time.monotonic() + LONG_CUT_S
     said = site.wait_problem("dead-nodes")
     while time.monotonic() < end:
         site.wait_problem("dead-nodes")
         time.sleep(POLL_S)
     for link in links:
-        site.network.find(*link)
+        site.network.stop_dropping(*link)
     _wait_until_any_can_stop(site)
     return f"{said}; can-stop says yes {time.monotonic() - end:.0f} s after the cut"
 

@@ -16,13 +16,13 @@ from tests.cluster import test_rules_operating as operating
 from tests.cluster import test_rules_takeover as takeover
 from tests.cluster.scheduling import test_scrub as content
 from tests.simulation.planted import logs as planted_logs
-from tests.simulation.planted import other_layers as around
+from tests.simulation.planted import other_layers
 from tests.simulation.planted import replication as planted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.simulation.planted.replication import Plant
+    from tests.simulation.planted.registry import Plant
 
 RULES = [*range(1, 16), 18, 20]
 
@@ -38,15 +38,17 @@ FAILS: dict[Plant, Callable[[], None]] = {
     planted.delete_not_logged: operating.test_r8_a_replica_that_was_away_learns_of_the_delete,
     planted.promise_not_durable: takeover.test_r9_a_promise_is_durable_before_it_is_answered,
     planted.lead_with_stale_state: takeover.test_r9_a_candidate_with_stale_state_copies_best_first,
-    around.death_unnoticed: takeover.test_r10_the_first_reachable_member_takes_over_at_once,
-    around.nobody_returns: takeover.test_r10_a_returning_member_catches_up_and_takes_its_slot_back,
+    other_layers.death_unnoticed: takeover.test_r10_the_first_reachable_member_takes_over_at_once,
+    other_layers.nobody_returns: (
+        takeover.test_r10_a_returning_member_catches_up_and_takes_its_slot_back
+    ),
     planted.transfer_one_side: takeover.test_r11_a_copy_removes_writes_that_only_the_receiver_had,
     planted.transfer_not_atomic: takeover.test_r11_the_ballot_is_entered_with_the_content,
-    around.leads_after_restart: takeover.test_r12_a_restarted_node_is_primary_of_nothing,
-    around.learners_count: membership.test_r13_a_learner_does_not_count_towards_a_quorum,
-    around.joint_old_only: membership.test_r14_while_joint_both_sets_decide,
-    around.drop_without_stub: membership.test_r15_the_stub_outlives_a_crash,
-    around.rot_not_looked_for: content.test_a_record_that_should_not_exist_is_found,
+    other_layers.leads_after_restart: takeover.test_r12_a_restarted_node_is_primary_of_nothing,
+    other_layers.learners_count: membership.test_r13_a_learner_does_not_count_towards_a_quorum,
+    other_layers.joint_old_only: membership.test_r14_while_joint_both_sets_decide,
+    other_layers.drop_without_stub: membership.test_r15_the_stub_outlives_a_crash,
+    other_layers.rot_not_looked_for: content.test_a_record_that_should_not_exist_is_found,
     planted_logs.long_before_upgrade: logs.test_r20_a_log_is_short_until_all_members_are_upgraded,
 }
 

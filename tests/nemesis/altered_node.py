@@ -35,8 +35,8 @@ import rocksdict
 from kvstore.node import snapshots
 from kvstore.node.clock import SystemClock
 from kvstore.storage import rocksdb
-from tests.simulation.planted import transactions as planted_transactions
-from tests.simulation.planted.replication import PLANTS
+from tests.simulation.planted import replication, transactions
+from tests.simulation.planted.registry import searchable_in
 
 OFFSET: Final = struct.Struct("<q")
 NOTHING: Final = "-"
@@ -44,7 +44,7 @@ HOLD_MS: Final = 1_000
 """Replaces the 50 ms in which all nodes must agree on a snapshot. They share the CPUs with all
 clients here, and might never do so."""
 
-PLANTED: Final = {plant.__name__: plant for plant in PLANTS} | planted_transactions.PLANTS
+PLANTED: Final = searchable_in(replication) | searchable_in(transactions)
 
 
 def set_offset(file: Path, offset_ms: int) -> None:

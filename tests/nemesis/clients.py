@@ -25,7 +25,7 @@ from kvstore.errors import CorruptValue, KVError, OutcomeUnknown, PartialFailure
 from tests.nemesis.http_client import HttpClient
 from tests.nemesis.ledger import EPOCH_S, Files, Ledger
 from tests.simulation.checkers.linearizability import Batch, Delete, Get, Put
-from tests.simulation.workloads.keys import REFUSALS, TTL_S, Customer
+from tests.simulation.workloads.keys import REFUSALS, TTL_S, WorkloadClient
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -82,15 +82,15 @@ class AwaitableClient:
 
 @dataclass(frozen=True)
 class CallerStandIn:
-    """The attributes of a simulated caller that `Customer` uses."""
+    """The attributes of a simulated caller that `WorkloadClient` uses."""
 
     client: Any
     host: str
     rng: Random
 
 
-class CellClient(Customer):
-    """A simulated customer with the keys of a cell and its history in files."""
+class CellClient(WorkloadClient):
+    """A simulated workload client with the keys of a cell and its history in files."""
 
     def __init__(
         self,

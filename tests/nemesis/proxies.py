@@ -74,28 +74,28 @@ class Proxies:
     def cut(self, number: int) -> None:
         """Stop all data between this node and the others."""
         for pair in self._pairs_of(number):
-            self.lose(*pair)
+            self.drop(*pair)
 
-    def mend(self, number: int) -> None:
+    def heal(self, number: int) -> None:
         """Undo `cut`."""
         for pair in self._pairs_of(number):
-            self.find(*pair)
+            self.stop_dropping(*pair)
 
-    def lose(self, sender: int, receiver: int) -> None:
+    def drop(self, sender: int, receiver: int) -> None:
         """Stop the data from one node to another, but not in the other direction."""
         self._do(self._add(self._lost, (sender, receiver), 1))
         if self._refuse:
             self._do(self._abort(lambda pair: pair == (sender, receiver)))
 
-    def find(self, sender: int, receiver: int) -> None:
-        """Undo `lose`."""
+    def stop_dropping(self, sender: int, receiver: int) -> None:
+        """Undo `drop`."""
         self._do(self._add(self._lost, (sender, receiver), -1))
 
     def slow(self, number: int) -> None:
         """Delay all data from and to this node."""
         self._do(self._add(self._slow, number, 1))
 
-    def hasten(self, number: int) -> None:
+    def remove_delay(self, number: int) -> None:
         """End the delay."""
         self._do(self._add(self._slow, number, -1))
 

@@ -64,9 +64,9 @@ async def test_stopped_data_arrives_later(tmp_path: Path, way: tuple[int, int]) 
     async with joined(tmp_path) as (proxies, port):
         stream = await asyncio.open_connection(HOST, port)
         assert await echoes(stream, b"one")
-        await asyncio.to_thread(proxies.lose, *way)
+        await asyncio.to_thread(proxies.drop, *way)
         assert not await echoes(stream, b"two", 0.2)
-        await asyncio.to_thread(proxies.find, *way)
+        await asyncio.to_thread(proxies.stop_dropping, *way)
         assert await stream[0].readexactly(3) == b"two"
         stream[1].close()
 
@@ -75,10 +75,10 @@ async def test_two_cuts_need_two_repairs(tmp_path: Path) -> None:
     async with joined(tmp_path) as (proxies, port):
         for _ in range(2):
             await asyncio.to_thread(proxies.cut, 2)
-        await asyncio.to_thread(proxies.mend, 2)
+        await asyncio.to_thread(proxies.heal, 2)
         stream = await asyncio.open_connection(HOST, port)
         assert not await echoes(stream, b"one", 0.2)
-        await asyncio.to_thread(proxies.mend, 2)
+        await asyncio.to_thread(proxies.heal, 2)
         assert await stream[0].readexactly(3) == b"one"
         stream[1].close()
 
@@ -119,12 +119,12 @@ async def test_a_redirected_node_connects_to_the_proxy(
 async def test_refusing_breaks_connections_in_one_direction(tmp_path: Path) -> None:
     async with joined(tmp_path, refuse=True) as (proxies, port):
         stream = await asyncio.open_connection(HOST, port)
-        await asyncio.to_thread(proxies.lose, 2, 1)
+        await asyncio.to_thread(proxies.drop, 2, 1)
         assert await echoes(stream, b"one"), "the answers pass"
-        await asyncio.to_thread(proxies.lose, 1, 2)
+        await asyncio.to_thread(proxies.drop, 1, 2)
         assert await ends(stream)
         assert await ends(await asyncio.open_connection(HOST, port))
-        await asyncio.to_thread(proxies.find, 1, 2)
+        await asyncio.to_thread(proxies.stop_dropping, 1, 2)
         stream = await asyncio.open_connection(HOST, port)
         assert await echoes(stream, b"two")
         stream[1].close()

@@ -16,7 +16,7 @@ from kvstore.errors import OutcomeUnknown
 from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_S, CallerStandIn
 from tests.nemesis.ledger import CHUNK_EPOCHS, EPOCH_S, Files, Ledger
 from tests.simulation.checkers.linearizability import Get, Put, Swap
-from tests.simulation.workloads.keys import REFUSALS, Customer
+from tests.simulation.workloads.keys import REFUSALS, WorkloadClient
 
 PREFIX = "wide/"
 WIDTH = 400
@@ -39,7 +39,7 @@ def faults_of(keys, found):
     return [f"{keys[0]}: a part of a transaction is visible: {values}"] if len(values) > 1 else []
 
 
-class WideClient(Customer):
+class WideClient(WorkloadClient):
     """A client that writes and reads all keys at once, and gets single ones."""
 
     def __init__(self, caller, number, files):

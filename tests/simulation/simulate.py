@@ -146,7 +146,7 @@ def parse_seeds(text: str) -> range:
 @click.option("--shrink", is_flag=True, help="One seed: leave out what can be.")
 @click.option("--log", type=click.Path(path_type=Path), help="One seed: write all that happened.")
 def main(seeds: str, jobs: int, shrink: bool, log: Path | None) -> None:
-    """Simulate whole clusters from SEEDS (``7`` or ``0:1000``) and check every promise."""
+    """Simulate whole clusters from SEEDS (``7`` or ``0:1000``) and check the invariants."""
     wanted = parse_seeds(seeds)
     if len(wanted) == 1:
         sys.exit(_show(wanted[0], shrink=shrink, log=log))
@@ -178,7 +178,7 @@ def _show(seed: int, *, shrink: bool, log: Path | None) -> int:
     if log is not None:
         log.write_text("\n".join(story(world, fault)) + "\n")
     click.echo(f"trace {world.trace}")
-    click.echo(f"seed {seed}: {fault or 'every promise was kept'}")
+    click.echo(f"seed {seed}: {fault or 'all invariants hold'}")
     return bool(fault)
 
 

@@ -50,16 +50,16 @@ SLOTS = 256
 class Network(Protocol):
     """The faults between nodes, which are numbered from 1."""
 
-    def lose(self, sender: int, receiver: int) -> None:
+    def drop(self, sender: int, receiver: int) -> None:
         """Drop everything that one node sends to another."""
 
-    def find(self, sender: int, receiver: int) -> None:
+    def stop_dropping(self, sender: int, receiver: int) -> None:
         """Undo the fault."""
 
     def cut(self, number: int) -> None:
         """Separate a node from all others."""
 
-    def mend(self, number: int) -> None:
+    def heal(self, number: int) -> None:
         """Undo the fault."""
 
 
@@ -128,11 +128,11 @@ def test_requests_reach_an_unreachable_primary_through_another_node(
     before = [place(cluster, key)["ballot"] for key in keys]
     for lost in ([(2, 1)], [(1, 2)], [(1, 2), (2, 1)]):
         for way in lost:
-            network.lose(*way)
+            network.drop(*way)
         assert {put(second, key, b"v") for key in keys} <= {200, 201}
         assert "dead" not in states_seen_by(cluster, 2).values()
         for way in lost:
-            network.find(*way)
+            network.stop_dropping(*way)
         wait_for(lambda: not any(map(unlinked, cluster.nodes)), "all are linked again")
     assert [place(cluster, key)["ballot"] for key in keys] == before, "no slot has a new primary"
     assert all(place(cluster, key)["primary"] == "n1" for key in keys)
@@ -151,7 +151,7 @@ def test_a_separated_node_fails_no_operation_and_takes_its_slots_back(
         "the others lead all slots",
     )
     counters.more(500)
-    network.mend(1)
+    network.heal(1)
     wait_back(cluster)
     counters.more(200)
     counters.check(cluster)
@@ -171,7 +171,7 @@ def test_no_connection_outlasts_a_cut(networked: tuple[LocalCluster, Network]) -
 
     wait_back(cluster)
     assert connections()
-    network.lose(3, 1)
+    network.drop(3, 1)
     wait_for(lambda: not connections(), "n1 gives up its connections to n3")
-    network.find(3, 1)
+    network.stop_dropping(3, 1)
     wait_back(cluster)

@@ -52,7 +52,7 @@ def test_every_block_runs(page, fresh, tmp_path, monkeypatch):
 
 
 def test_links_lead_to_a_page_and_a_heading():
-    pages = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
+    pages = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "tests/README.md"]
     for page in pages:
         for link in re.findall(r"\]\((?!https?:)([^)]+)\)", without_code(page)):
             path, _, heading = link.partition("#")

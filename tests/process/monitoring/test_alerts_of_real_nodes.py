@@ -219,13 +219,13 @@ def test_cut_links_page_nobody_while_clients_work(watched):
     links = [(1, 3), (3, 1), (2, 3), (3, 2)]
     watched.wait_for(without={"RingkvLinkCut", "RingkvNodeNotServing", *PAGES})
     with Load(watched.site.cluster.url, SLOTS, rest_s=0.2):
-        network.lose(*links[0])
+        network.drop(*links[0])
         watched.wait_for("RingkvLinkCut", without=PAGES)
         for link in links:
-            network.lose(*link)
+            network.drop(*link)
         watched.wait_for("RingkvNodeNotServing", of=third, without=PAGES)
         for link in links:
-            network.find(*link)
+            network.stop_dropping(*link)
 
 
 def test_one_node_after_the_other_dies(watched):

@@ -1,6 +1,6 @@
 """Check what must hold in a simulated cluster at any time, and when everything has healed.
 
-The auditor looks into the nodes from outside, often, and remembers what it saw. So it also compares
+The checker looks into the nodes from outside, often, and remembers what it saw. So it also compares
 two replicas that are at the same position at different times. A check is cheap, because it reads
 only what has changed since the last one.
 """
@@ -28,9 +28,9 @@ from kvstore.node.loop import CoreLoop
 from kvstore.storage.engine import Table
 from kvstore.values.codec import version_from_text
 from tests.simulation.checkers.can_stop import SpareNodes
-from tests.simulation.checkers.leaks import REST_ENTRIES_MAX, holdings
+from tests.simulation.checkers.leaks import REST_ENTRIES_MAX, container_sizes
 from tests.simulation.checkers.linearizability import Conflicted
-from tests.simulation.checkers.replica_invariants import Life, Witness, check_log
+from tests.simulation.checkers.replica_invariants import Life, ReplicaInvariants, check_log
 from tests.simulation.runtime.process_loop import Violation
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ WAITING_CALLS_MAX = 100
 """More calls than the clients of a simulation have open at once."""
 
 
-class Auditor:
+class ClusterInvariants:
     """Checks one simulated cluster."""
 
     def __init__(self, world: World, slot_count: int) -> None:
@@ -63,7 +63,7 @@ class Auditor:
         """(slot, position) -> the first node seen there, and a digest of its content."""
         self._ballots: dict[tuple[int, Any], tuple[NodeId, int]] = {}
         """(slot, ballot) -> the node that serves in it, and the start of its process."""
-        self._witness = Witness(sees_all=False)
+        self._replica_invariants = ReplicaInvariants(sees_all=False)
         self._spare_nodes = SpareNodes(world)
 
     def replicas(self) -> Held:
@@ -94,7 +94,7 @@ class Auditor:
                 if slot is None:
                     continue
                 if not machine.disk.is_old_copy:  # else it must say nothing, which `hear` checks
-                    self._witness.look(life, slot)
+                    self._replica_invariants.look(life, slot)
                 if isinstance(slot.role, Primary):
                     self._lead(machine, slot, slot.role)
                 if slot.holds_state and not slot.damaged and not is_rotten:
@@ -108,7 +108,7 @@ class Auditor:
         def overheard(loop: CoreLoop, after: Mapping[NodeId, list[SlotMessage]]) -> None:
             if not loop._is_closed:
                 (machine,) = (m for m in self._world.machines if m.id == loop._me)
-                self._witness.hear(self._life(machine), after)
+                self._replica_invariants.hear(self._life(machine), after)
             synced(loop, after)
 
         with patch.object(CoreLoop, "_on_synced", overheard):
@@ -274,10 +274,10 @@ class Auditor:
             match event.answer:
                 case str(version) | (_, str(version)) | Conflicted(current=str(version)):
                     number = slot_of(event.key.encode(), self.slot_count)
-                    self._witness.tell(number, version_from_text(version))
+                    self._replica_invariants.tell(number, version_from_text(version))
                 case _:
                     pass
-        self._witness.judge()
+        self._replica_invariants.judge()
 
     def left_over(self) -> Iterator[str]:
         """Yield everything that is still waiting anywhere."""
@@ -306,7 +306,7 @@ class Auditor:
             for what, count in left.items():
                 if count:
                     yield f"{machine.host} still has {count} {what}"
-            for where, count in holdings(node):
+            for where, count in container_sizes(node):
                 # Slow seeds have many retries. `_lead` checks the limit on their ids (R5).
                 if self._world.plan.speeds and where.endswith(".retried_ids"):
                     continue

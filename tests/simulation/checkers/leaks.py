@@ -30,7 +30,7 @@ CONTAINERS = (dict, list, set, deque)
 BOUNDED = (MemoryEngine, MemoryCursor, RoutingTable, Segments, IdIndex)
 
 
-def holdings(root: object) -> Iterator[tuple[str, int]]:
+def container_sizes(root: object) -> Iterator[tuple[str, int]]:
     """Yield every reachable container: the path to it, and its number of entries."""
     seen: set[int] = set()
     todo: list[tuple[str, Any]] = [("node", root)]

@@ -17,8 +17,8 @@ Three clients start jobs:
 - a new one, which first connects during the faults.
 
 Each write has new keys, so that jobs do not compete. A transaction that is repeated, and the reads
-after it, meet the locks that the faulty node has left. The customers of the chaos keep working, and
-all calls go into the history. The repair and the usual checks follow this phase.
+after it, meet the locks that the faulty node has left. The workload clients of the chaos keep
+working, and all calls go into the history. The repair and the usual checks follow this phase.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Liveness:
         self._plan = plan
         self._rng = rng_of(world.seed, "jobs")
         self._numbers = count(1)
-        self._slots = range(world.auditor.slot_count)
+        self._slots = range(world.invariants.slot_count)
         knobs = world.plan.knobs
         self._limit_s = PROGRESS_S_MAX + (knobs.slow - 1) * SUSPICION_S_MAX
         # A transaction has up to five steps, and the attempts of each time out until their limit

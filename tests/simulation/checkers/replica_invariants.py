@@ -1,7 +1,7 @@
 """Check while it happens that replicas keep what they said, and that commits stay.
 
 A client sees a lost write only after the one crash that matters, and only if it reads the key
-before the next write. The rules are broken much earlier. A `Witness` watches from outside and
+before the next write. The rules are broken much earlier. This checker watches from outside and
 remembers everything, across crashes:
 
 - each sequence of a slot commits once: every serving primary has the same operation there (R3, R9);
@@ -53,8 +53,8 @@ class Life(NamedTuple):
     engine: MemoryEngine
 
 
-class Witness:
-    """The witness of one simulation.
+class ReplicaInvariants:
+    """Checks the replicas of one simulation.
 
     Args:
         sees_all: Whether it looks after every message. If not, it skips what may change between two

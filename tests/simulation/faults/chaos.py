@@ -69,7 +69,7 @@ class Chaos:
         world = self._world
         rng = rng_of(world.seed, "fault", fault.number)
         kind = fault.kind
-        if self._has_ended or (kind in LOSSES and not world.auditor.may_lose_a_disk(COPIES_MIN)):
+        if self._has_ended or (kind in LOSSES and not world.invariants.may_lose_a_disk(COPIES_MIN)):
             return
         machines = [m for m in world.machines if not m.out]
         machine = rng.choice([m for m in victims if not m.out] or machines)
@@ -126,7 +126,7 @@ class Chaos:
     def _network(self, kind: str, machine: Machine, rng: Random) -> None:
         world, network = self._world, self._world.network
         universe = world.universe
-        mend_at = universe.now + rng.choice((0.3, 1.5, 4.0))
+        heal_at = universe.now + rng.choice((0.3, 1.5, 4.0))
         match kind:
             case "cut":
                 others = [m.host for m in world.machines if m is not machine]
@@ -137,18 +137,18 @@ class Chaos:
                     network.cut([(other, machine.host) for other in others])
                 if ways != "in":
                     network.cut([(machine.host, other) for other in others])
-                universe.at(mend_at, network.mend)
+                universe.at(heal_at, network.heal)
             case "bridge":
                 left, right = rng.sample([m.host for m in world.machines], 2)
                 network.cut([(left, right), (right, left)])
-                universe.at(mend_at, network.mend)
+                universe.at(heal_at, network.heal)
             case "slow":
                 network.slow[machine.host] = rng.choice((10.0, 100.0))
-                universe.at(mend_at, network.mend)
+                universe.at(heal_at, network.heal)
             case "duel":
-                self._duel(rng, mend_at)
+                self._duel(rng, heal_at)
             case "doubt":
-                self._doubt(rng, mend_at)
+                self._doubt(rng, heal_at)
             case "deafnode" | "deafclient":
                 self._lose_answers(kind, rng)
             case "break":
@@ -156,7 +156,7 @@ class Chaos:
             case _:
                 raise AssertionError(kind)
 
-    def _duel(self, rng: Random, mend_at: float) -> None:
+    def _duel(self, rng: Random, heal_at: float) -> None:
         """Cut the link between a slot's primary and another member; all others reach both."""
         world, network = self._world, self._world.network
         primary, others = self._some_members(rng)
@@ -172,9 +172,9 @@ class Chaos:
             at = universe.now + 10.0 ** rng.uniform(-3.3, -0.5)
             universe.at(at, process.pause)
             universe.at(at + rng.choice((0.1, 0.5)), process.resume)
-        universe.at(mend_at, network.mend)
+        universe.at(heal_at, network.heal)
 
-    def _doubt(self, rng: Random, mend_at: float) -> None:
+    def _doubt(self, rng: Random, heal_at: float) -> None:
         """Cut a primary off from the next member, which takes over slowly while the primary goes
         on.
 
@@ -193,7 +193,7 @@ class Chaos:
         for witness in witnesses:
             part = partial(network.part, witness.host, primary.host)
             universe.at(universe.now + seconds * rng.uniform(1.0, 3.0), part)
-        universe.at(mend_at, network.mend)
+        universe.at(heal_at, network.heal)
 
     def _lose_answers(self, kind: str, rng: Random) -> None:
         """Break connections to a primary while it carries out what arrived over them.
@@ -223,7 +223,7 @@ class Chaos:
         def break_off() -> None:
             if not self._has_ended:
                 network.part(deaf, primary.host)
-                network.mend()
+                network.heal()
 
         def recover() -> None:
             for machine in slow:
@@ -251,11 +251,11 @@ class Chaos:
             network.part(third.host, host)
 
         def put_back() -> None:
-            network.mend()
+            network.heal()
             if (
                 self._has_ended
                 or not self._is_remembered(victim)
-                or not world.auditor.may_lose_a_disk(COPIES_MIN - 1)
+                or not world.invariants.may_lose_a_disk(COPIES_MIN - 1)
             ):
                 return
             self.losses += 1
@@ -293,8 +293,8 @@ class Chaos:
 
         ``written``: of a slot with keys. ``key``: of the slot of this key.
         """
-        world, slot_count = self._world, self._world.auditor.slot_count
-        replicas = world.auditor.replicas()[: slot_count if written else None]
+        world, slot_count = self._world, self._world.invariants.slot_count
+        replicas = world.invariants.replicas()[: slot_count if written else None]
         if key:
             replicas = [replicas[slot_of(key.encode(), slot_count)]]
         by_id = {machine.id: machine for machine in world.machines}

@@ -102,7 +102,7 @@ class Minority:
         healthy = {machine.id for machine in world.machines if machine not in self.faults}
         topology = max((node.topology for _, node in world.nodes()), key=lambda one: one.epoch)
         wanted = owners(topology)
-        for number, held in enumerate(world.auditor.replicas()[: world.auditor.slot_count]):
+        for number, held in enumerate(world.invariants.replicas()[: world.invariants.slot_count]):
             configs = [SlotConfig((wanted[number],)), *(slot.config for _, slot in held)]
             if not all(is_quorum(healthy, config) for config in configs):
                 self.without_quorum.add(number)
@@ -123,7 +123,7 @@ class Minority:
 
         Both keep their slots, and a transaction across them is refused (rule 22, and the caveats).
         """
-        replicas = self._world.auditor.replicas()
+        replicas = self._world.invariants.replicas()
         primaries = []
         for number in slots:
             serving = {slot.serving.ballot: m for m, slot in replicas[number] if slot.serving}

@@ -90,7 +90,7 @@ class Slowness:
             Violation: that took too long, or too much was sent.
         """
         world, speeds = self._world, self._speeds
-        may_stop = world.auditor.may_lose_a_disk(COPIES_MIN)
+        may_stop = world.invariants.may_lose_a_disk(COPIES_MIN)
         candidates = [machine for machine in world.machines if machine.out or may_stop]
         if not candidates:
             return
@@ -116,14 +116,14 @@ class Slowness:
         """
         world, speeds = self._world, self._speeds
         is_outlier = not speeds.on_all and 1_000 * speeds.sync_seconds > OUTLIER_SYNC_MS
-        if is_outlier and world.auditor.may_lose_a_disk(COPIES_MIN):
+        if is_outlier and world.invariants.may_lose_a_disk(COPIES_MIN):
             with self.applied():
                 world.call("the writing beside a slow disk", self._write_until_fast())
 
     async def _write_until_fast(self) -> None:
         world = self._world
         universe, client = world.universe, world.callers[0].client
-        values = {f"fast:{number}": number for number in range(10 * world.auditor.slot_count)}
+        values = {f"fast:{number}": number for number in range(10 * world.invariants.slot_count)}
         end = universe.now + DEMOTION_S_MAX
         while (begun := universe.now) < end:
             with suppress(KVError):

@@ -1,6 +1,7 @@
-"""Bugs to plant in full copies (rule 11). `tests.simulation.walks.long_copies` finds `OF_COPIES`.
+"""Bugs to plant in full copies (rule 11).
 
-The others only cost time. `test_slow_copies` and `tests.cluster.test_copy_order` find them.
+The bugs without a search only cost time. `test_slow_copies` and `tests.cluster.test_copy_order`
+find them.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from kvstore.cluster.replication import (
 from kvstore.cluster.replication.resending import SentPage
 from kvstore.cluster.replication.slot import Copy, Slot
 from kvstore.cluster.scheduling import incoming_copies
+from tests.simulation.planted.registry import Search, plant
 
 if TYPE_CHECKING:
     import pytest
 
-    from tests.simulation.planted.replication import Plant
 
-
+@plant(Search.LONG_COPIES)
 def copy_keeps_uncommitted_tail(patch: pytest.MonkeyPatch) -> None:
     """R11: a continued copy does not name the keys that only the old primary has changed."""
     good = transfer.touched_keys
@@ -38,6 +39,7 @@ def copy_keeps_uncommitted_tail(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(transfer, "touched_keys", bad)
 
 
+@plant(Search.LONG_COPIES)
 def copy_skips_missed_records(patch: pytest.MonkeyPatch) -> None:
     """R11: a copy continues at the new position, without the records of the difference."""
     good = transfer.continue_copy
@@ -50,11 +52,13 @@ def copy_skips_missed_records(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(candidate, "continue_copy", bad)
 
 
+@plant(Search.LONG_COPIES)
 def copy_continues_without_its_log(patch: pytest.MonkeyPatch) -> None:
     """R11: a copy continues although the logs diverge within entries that it has not received."""
     patch.setattr(Copy, "has_log_after", lambda copy, common: True)
 
 
+@plant(Search.LONG_COPIES)
 def emptying_loses_the_position(patch: pytest.MonkeyPatch) -> None:
     """R11: an emptied member has no key-log entry, so it restarts at sequence 0."""
     good = copying.empty
@@ -66,17 +70,20 @@ def emptying_loses_the_position(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(copying, "empty", bad)
 
 
+@plant(Search.LONG_COPIES)
 def emptying_is_not_stored(patch: pytest.MonkeyPatch) -> None:
     """R11: after a restart, an emptied member counts as undamaged."""
     row = Slot.row
     patch.setattr(Slot, "row", lambda slot: replace(row(slot), damaged=False))
 
 
+@plant(Search.LONG_COPIES)
 def primary_alone_allows_emptying(patch: pytest.MonkeyPatch) -> None:
     """R11: a member deletes its content although only the primary is ahead of it."""
     patch.setattr(transfer, "others_hold", lambda slot, ballot, peer: slot.sequence)
 
 
+@plant(search=None)
 def slow_page_counts_as_lost(patch: pytest.MonkeyPatch) -> None:
     """R11: a page is sent again after a fixed time."""
     good = SentPage.answers
@@ -87,37 +94,32 @@ def slow_page_counts_as_lost(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SentPage, "answers", bad)
 
 
+@plant(search=None)
 def silent_transfer_is_deleted(patch: pytest.MonkeyPatch) -> None:
     """R11: an unfinished copy or difference is deleted after a short silence."""
     for module in (difference, incoming_copies):
         patch.setattr(module, "FORGET_MS", difference.SILENCE_MS)
 
 
+@plant(search=None)
 def difference_resumes_with_first_page(patch: pytest.MonkeyPatch) -> None:
     """R11: a difference that waits keeps requesting its first page."""
     patch.setattr(replica, "resume", lambda *_: False)
 
 
+@plant(search=None)
 def all_copies_continue(patch: pytest.MonkeyPatch) -> None:
     """R11: no copy pauses for an older one."""
     patch.setattr(copy_order.CopyOrder, "put_last", lambda *_: None)
 
 
+@plant(search=None)
 def engine_gets_no_time_to_free(patch: pytest.MonkeyPatch) -> None:
     """R11: a copy counts as too large while replaced content still takes space."""
     patch.setattr(copy_order, "FREEING_MS", 0)
 
 
+@plant(search=None)
 def slow_learner_is_never_ready(patch: pytest.MonkeyPatch) -> None:
     """R14: a learner must be as fast as the quorum."""
     patch.setattr(reconfigure, "_end_round", lambda *_: False)
-
-
-OF_COPIES: list[Plant] = [
-    copy_keeps_uncommitted_tail,
-    copy_skips_missed_records,
-    copy_continues_without_its_log,
-    emptying_loses_the_position,
-    emptying_is_not_stored,
-    primary_alone_allows_emptying,
-]

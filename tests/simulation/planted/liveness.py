@@ -7,26 +7,29 @@ from typing import TYPE_CHECKING, Any
 from kvstore.cluster.replication.messages import Step
 from kvstore.cluster.replication.steps import Inquire
 from kvstore.cluster.transactions.delivery import Delivery
+from tests.simulation.planted.registry import Search, plant
 
 if TYPE_CHECKING:
     import pytest
 
     from kvstore.cluster.replication.steps import StepBody
-    from tests.simulation.planted.replication import Plant
 
 DAY_S = 86_400
 
 
+@plant(Search.LIVENESS)
 def watch_ignores_silence(patch: pytest.MonkeyPatch) -> None:
     """A watch keeps its connection to a node that sends no heartbeats."""
     patch.setattr("kvstore.client.watch.session.HEARTBEAT_TIMEOUT_S", DAY_S)
 
 
+@plant(Search.LIVENESS)
 def link_without_ack_timeout(patch: pytest.MonkeyPatch) -> None:
     """A node keeps a link whose packets are lost, while gossip reaches the peer through others."""
     patch.setattr("kvstore.node.ports.peers.UNACKNOWLEDGED_MS_MAX", 1_000 * DAY_S)
 
 
+@plant(Search.LIVENESS)
 def inquiry_to_the_old_primary(patch: pytest.MonkeyPatch) -> None:
     """R28: a participant asks the node that coordinated, and not the home's present primary."""
     send = Delivery.send
@@ -39,10 +42,3 @@ def inquiry_to_the_old_primary(patch: pytest.MonkeyPatch) -> None:
             send(delivery, slot, body)
 
     patch.setattr(Delivery, "send", bad)
-
-
-OF_LIVENESS: list[Plant] = [
-    watch_ignores_silence,
-    link_without_ack_timeout,
-    inquiry_to_the_old_primary,
-]

@@ -12,13 +12,13 @@ from kvstore.cluster.replication.id_index import IdIndexes
 from kvstore.cluster.replication.reconfigure import is_ready
 from kvstore.cluster.replication.retention import Retention
 from kvstore.cluster.replication.slot import Slot
+from tests.simulation.planted.registry import Search, plant
 
 if TYPE_CHECKING:
     import pytest
 
-    from tests.simulation.planted.replication import Plant
 
-
+@plant(Search.GENERAL)
 def log_claims_lost_entries(patch: pytest.MonkeyPatch) -> None:
     """R20: a log that becomes long claims entries that it has removed while it was short."""
     review = Retention.review
@@ -32,12 +32,14 @@ def log_claims_lost_entries(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Retention, "review", bad)
 
 
+@plant(Search.GENERAL)
 def begin_not_stored(patch: pytest.MonkeyPatch) -> None:
     """R20: after a restart a long log counts as short."""
     restore = Slot.restore
     patch.setattr(Slot, "restore", lambda s, row, *r: restore(s, replace(row, long_begin=0), *r))
 
 
+@plant(Search.GENERAL)
 def begin_not_in_difference(patch: pytest.MonkeyPatch) -> None:
     """R11: the receiver of a difference keeps its own first sequence."""
     good = transfer.install
@@ -49,6 +51,7 @@ def begin_not_in_difference(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.install", bad)
 
 
+@plant(Search.GENERAL)
 def begin_not_in_copy(patch: pytest.MonkeyPatch) -> None:
     """R11: a whole copy does not carry the first sequence."""
     good = copying.begin_copy
@@ -59,6 +62,7 @@ def begin_not_in_copy(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(copying, "begin_copy", bad)
 
 
+@plant(Search.GENERAL)
 def trimmed_entries_not_sent(patch: pytest.MonkeyPatch) -> None:
     """R11: a difference lacks the old entries that only the receiver has removed."""
 
@@ -69,6 +73,7 @@ def trimmed_entries_not_sent(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.common_sequence", bad)
 
 
+@plant(Search.GENERAL)
 def begin_survives_rescue(patch: pytest.MonkeyPatch) -> None:
     """R19: the log of a new era claims the entries of the lost one."""
 
@@ -81,11 +86,13 @@ def begin_survives_rescue(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.rescue", bad)
 
 
+@plant(Search.GENERAL)
 def long_before_upgrade(patch: pytest.MonkeyPatch) -> None:
     """R20: a log becomes long although a member is of an earlier release."""
     patch.setattr(Retention, "may_be_long", lambda kept, slot: kept._me in kept.upgraded)
 
 
+@plant(Search.GENERAL)
 def earlier_release_learns_long_log(patch: pytest.MonkeyPatch) -> None:
     """R20: a node of an earlier release becomes a learner before the log is short."""
 
@@ -95,6 +102,7 @@ def earlier_release_learns_long_log(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.scheduling.moves.is_ready", bad)
 
 
+@plant(Search.GENERAL)
 def page_keeps_older_record(patch: pytest.MonkeyPatch) -> None:
     """R11: of a key that is in two pages of a difference, the first record stays."""
     add = Difference.add
@@ -107,6 +115,7 @@ def page_keeps_older_record(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Difference, "add", bad)
 
 
+@plant(Search.GENERAL)
 def page_taken_for_all(patch: pytest.MonkeyPatch) -> None:
     """R11: the first page of a difference is stored as if it were the whole."""
     for module in ("transfer", "candidate"):
@@ -114,6 +123,7 @@ def page_taken_for_all(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(name, lambda slot, sender, message, ctx: message.content)
 
 
+@plant(Search.GENERAL)
 def index_not_complete(patch: pytest.MonkeyPatch) -> None:
     """R5: the index of operation ids skips the entries for which a tick has no time."""
     extend = IdIndexes.extend
@@ -126,22 +136,7 @@ def index_not_complete(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(IdIndexes, "extend", bad)
 
 
+@plant(Search.GENERAL)
 def watch_sees_one_page(patch: pytest.MonkeyPatch) -> None:
     """A watcher gets the present record of a key that a later page of the log changes."""
     patch.setattr("kvstore.cluster.replication.watches._is_newer", lambda *_, **__: False)
-
-
-OF_LOGS: list[Plant] = [
-    log_claims_lost_entries,
-    begin_not_stored,
-    begin_not_in_difference,
-    begin_not_in_copy,
-    trimmed_entries_not_sent,
-    begin_survives_rescue,
-    long_before_upgrade,
-    earlier_release_learns_long_log,
-    page_keeps_older_record,
-    page_taken_for_all,
-    index_not_complete,
-    watch_sees_one_page,
-]

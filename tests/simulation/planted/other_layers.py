@@ -1,7 +1,4 @@
-"""Bugs to plant outside replication: members, storage, clients, watches, gossip.
-
-`make test` finds the bugs in `CHEAP` again, within a few seeds.
-"""
+"""Bugs to plant outside replication: members, storage, clients, watches, gossip."""
 
 from __future__ import annotations
 
@@ -31,12 +28,7 @@ from kvstore.node.views.lag import Lag
 from kvstore.storage.engine import Table
 from kvstore.storage.tick_store import TickStore
 from kvstore.wire.protocol import FROM_NOW
-from tests.simulation.planted import replication as planted
-from tests.simulation.planted.copies import OF_COPIES
-from tests.simulation.planted.liveness import OF_LIVENESS
-from tests.simulation.planted.logs import OF_LOGS
-from tests.simulation.planted.reads import OF_READS
-from tests.simulation.planted.replication import PLANTS
+from tests.simulation.planted.registry import Search, plant
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
@@ -49,7 +41,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.slot import Slot
     from kvstore.storage.engine import Batch
-    from tests.simulation.planted.replication import Plant
 
 
 # -- members ---------------------------------------------------------------------------------
@@ -59,6 +50,7 @@ def _old(config: SlotConfig) -> SlotConfig:
     return SlotConfig(config.sets[:1], config.learners)
 
 
+@plant(Search.GENERAL)
 def joint_old_only(patch: pytest.MonkeyPatch) -> None:
     """R14: while joint, a majority of the old members alone decides."""
 
@@ -78,6 +70,7 @@ def joint_old_only(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.committed_sequence", committed)
 
 
+@plant(Search.GENERAL)
 def config_in_one_step(patch: pytest.MonkeyPatch) -> None:
     """R14: the members change without the joint config."""
 
@@ -88,6 +81,7 @@ def config_in_one_step(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.scheduling.moves.next_config", bad)
 
 
+@plant(Search.GENERAL)
 def learner_uncaught(patch: pytest.MonkeyPatch) -> None:
     """R14: members change in one step, before the new ones have the content."""
 
@@ -98,6 +92,7 @@ def learner_uncaught(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.scheduling.moves.is_ready", bad)
 
 
+@plant(Search.GENERAL)
 def learners_volatile(patch: pytest.MonkeyPatch) -> None:
     """R13: learners are not replicated, so a late Drop hits one that has become a member."""
 
@@ -108,6 +103,7 @@ def learners_volatile(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_drop", bad)
 
 
+@plant(Search.GENERAL)
 def drop_without_stub(patch: pytest.MonkeyPatch) -> None:
     """R15: a removed replica forgets everything, including its promises."""
 
@@ -120,6 +116,7 @@ def drop_without_stub(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_drop", bad)
 
 
+@plant(Search.GENERAL)
 def drop_uncommitted(patch: pytest.MonkeyPatch) -> None:
     """R15: a replica that is not in the newest config drops its state before that config is
     committed."""
@@ -136,6 +133,7 @@ def drop_uncommitted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.scheduling.moves.change", bad)
 
 
+@plant(Search.GENERAL)
 def learners_count(patch: pytest.MonkeyPatch) -> None:
     """R13: a learner's acknowledgement counts as a member's."""
 
@@ -148,6 +146,7 @@ def learners_count(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.committed_sequence", bad)
 
 
+@plant(Search.GENERAL)
 def moves_forgotten(patch: pytest.MonkeyPatch) -> None:
     """R13: a new primary does not continue the move that it finds."""
 
@@ -164,21 +163,25 @@ def moves_forgotten(patch: pytest.MonkeyPatch) -> None:
 # -- nodes that die and return ----------------------------------------------------------------
 
 
+@plant(Search.GENERAL)
 def old_copy_unnoticed(patch: pytest.MonkeyPatch) -> None:
     """R12: a node takes part although its disk is an old copy."""
     patch.setattr("kvstore.node.membership.old_copies.is_old_copy", lambda starts, known: False)
 
 
+@plant(Search.GENERAL)
 def death_unnoticed(patch: pytest.MonkeyPatch) -> None:
     """R10: no node takes over after a connection was refused or reset."""
     patch.setattr(SlotTable, "peer_down", lambda table, node: None)
 
 
+@plant(Search.GENERAL)
 def nobody_returns(patch: pytest.MonkeyPatch) -> None:
     """R10: a node keeps leading a slot although another one should lead it."""
     patch.setattr(Handovers, "consider", lambda handovers, slot: None)
 
 
+@plant(Search.GENERAL)
 def leads_after_restart(patch: pytest.MonkeyPatch) -> None:
     """R12: a restarted primary continues in its old ballot."""
     restore = SlotTable.restore
@@ -199,6 +202,7 @@ def leads_after_restart(patch: pytest.MonkeyPatch) -> None:
 # -- storage -----------------------------------------------------------------------------------
 
 
+@plant(Search.GENERAL)
 def reads_miss_the_tick(patch: pytest.MonkeyPatch) -> None:
     """A condition is checked against the engine, without the writes of this tick."""
 
@@ -208,11 +212,13 @@ def reads_miss_the_tick(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TickStore, "read", bad)
 
 
+@plant(Search.GENERAL)
 def scans_miss_the_tick(patch: pytest.MonkeyPatch) -> None:
     """Key logs and pages are read without the writes of this tick."""
     patch.setattr(TickStore, "flush", lambda store: None)
 
 
+@plant(Search.GENERAL)
 def acks_overtake_the_sync(patch: pytest.MonkeyPatch) -> None:
     """A tick without writes does not wait for the sync of earlier writes."""
     end_tick = CoreLoop._end_tick
@@ -237,16 +243,19 @@ def acks_overtake_the_sync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(CoreLoop, "_end_tick", bad)
 
 
+@plant(Search.GENERAL)
 def log_never_trimmed(patch: pytest.MonkeyPatch) -> None:
     """Old entries of the key log stay on the disk."""
     patch.setattr(TickStore, "drop_log", lambda store, prefix, first, end: None)
 
 
+@plant(Search.GENERAL)
 def rot_not_looked_for(patch: pytest.MonkeyPatch) -> None:
     """R18: copies are never compared, so damage to records that no client reads remains."""
     patch.setattr(Scrub, "tick", lambda scrub: None)
 
 
+@plant(Search.GENERAL)
 def rot_is_copied(patch: pytest.MonkeyPatch) -> None:
     """R18: a record with a wrong checksum is accepted."""
     for module in (
@@ -263,6 +272,7 @@ def rot_is_copied(patch: pytest.MonkeyPatch) -> None:
 # -- clients and ports -------------------------------------------------------------------------
 
 
+@plant(Search.GENERAL)
 def client_renews_the_id(patch: pytest.MonkeyPatch) -> None:
     """R5: each attempt of a client has a new id."""
     request = ClientCore._request
@@ -275,6 +285,7 @@ def client_renews_the_id(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClientCore, "_request", bad)
 
 
+@plant(Search.GENERAL)
 def client_hides_the_retry(patch: pytest.MonkeyPatch) -> None:
     """R5: a repeated attempt does not say that it is one."""
     request = ClientCore._request
@@ -286,11 +297,13 @@ def client_hides_the_retry(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClientCore, "_request", bad)
 
 
+@plant(Search.GENERAL)
 def client_trusts_a_refusal(patch: pytest.MonkeyPatch) -> None:
     """R5: the refusal of a later attempt settles the earlier ones."""
     patch.setattr("kvstore.client.core._refuses", lambda failed: False)
 
 
+@plant(Search.GENERAL)
 def client_calls_unknown_refused(patch: pytest.MonkeyPatch) -> None:
     """An operation without an answer counts as not done."""
 
@@ -300,11 +313,13 @@ def client_calls_unknown_refused(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClientCore, "_unsettled", bad)
 
 
+@plant(Search.GENERAL)
 def router_hides_the_retry(patch: pytest.MonkeyPatch) -> None:
     """R4: an operation that was forwarded to a lost node is sent again as a first attempt."""
     patch.setattr(Router, "_mark_started", staticmethod(lambda ticket: None))
 
 
+@plant(Search.GENERAL)
 def router_waits_for_the_dead(patch: pytest.MonkeyPatch) -> None:
     """R10: operations that were forwarded to a node still wait for it after it is declared dead."""
     peer_lost = Router.peer_lost
@@ -316,6 +331,7 @@ def router_waits_for_the_dead(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Router, "peer_lost", bad)
 
 
+@plant(search=None)
 def router_forwards_to_the_dead(patch: pytest.MonkeyPatch) -> None:
     """R10: an operation goes to a node that was declared dead in the same tick.
 
@@ -324,6 +340,7 @@ def router_forwards_to_the_dead(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Router, "_withdraw_outgoing_to", lambda router, node: [])
 
 
+@plant(Search.GENERAL)
 def scan_repeats_the_last_key(patch: pytest.MonkeyPatch) -> None:
     """A page begins with the last key of the page before."""
     from kvstore.cluster.replication import scan
@@ -339,6 +356,7 @@ def scan_repeats_the_last_key(patch: pytest.MonkeyPatch) -> None:
 # -- watches -----------------------------------------------------------------------------------
 
 
+@plant(Search.GENERAL)
 def watch_tells_uncommitted(patch: pytest.MonkeyPatch) -> None:
     """Watchers receive proposed changes, committed or not."""
     release = Feed.release
@@ -349,6 +367,7 @@ def watch_tells_uncommitted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Feed, "release", bad)
 
 
+@plant(Search.GENERAL)
 def watch_resumes_at_the_present(patch: pytest.MonkeyPatch) -> None:
     """A watch of a moved slot resumes at the present, not after its last event."""
     wishes = WatchSession._requests
@@ -365,11 +384,13 @@ def watch_resumes_at_the_present(patch: pytest.MonkeyPatch) -> None:
 # -- gossip ------------------------------------------------------------------------------------
 
 
+@plant(Search.GENERAL)
 def epoch_not_heard(patch: pytest.MonkeyPatch) -> None:
     """R17: no node asks for a newer topology that another node announces."""
     patch.setattr(Membership, "on_epoch", lambda membership, sender, epoch: None)
 
 
+@plant(Search.GENERAL)
 def dead_for_good(patch: pytest.MonkeyPatch) -> None:
     """A member that was declared dead can never return."""
     loses_to = Member.loses_to
@@ -380,6 +401,7 @@ def dead_for_good(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Member, "loses_to", bad)
 
 
+@plant(Search.GENERAL)
 def no_refutation(patch: pytest.MonkeyPatch) -> None:
     """An accused member does not report that it is alive."""
     patch.setattr(Swim, "_refute", lambda swim, update, now_ms: None)
@@ -388,48 +410,7 @@ def no_refutation(patch: pytest.MonkeyPatch) -> None:
 # -- commands ----------------------------------------------------------------------------------
 
 
+@plant(Search.GENERAL)
 def can_stop_ignores_lag(patch: pytest.MonkeyPatch) -> None:
     """`can-stop` counts every member of a slot, however far its copy is behind."""
     patch.setattr(Lag, "behind", lambda lag: {})
-
-
-AROUND: list[Plant] = [
-    joint_old_only,
-    config_in_one_step,
-    learner_uncaught,
-    learners_volatile,
-    learners_count,
-    drop_without_stub,
-    drop_uncommitted,
-    moves_forgotten,
-    old_copy_unnoticed,
-    death_unnoticed,
-    nobody_returns,
-    leads_after_restart,
-    reads_miss_the_tick,
-    scans_miss_the_tick,
-    acks_overtake_the_sync,
-    log_never_trimmed,
-    rot_not_looked_for,
-    rot_is_copied,
-    client_renews_the_id,
-    client_hides_the_retry,
-    client_trusts_a_refusal,
-    client_calls_unknown_refused,
-    router_hides_the_retry,
-    router_waits_for_the_dead,
-    scan_repeats_the_last_key,
-    watch_tells_uncommitted,
-    watch_resumes_at_the_present,
-    epoch_not_heard,
-    dead_for_good,
-    no_refutation,
-    can_stop_ignores_lag,
-]
-
-ALL: list[Plant] = [*PLANTS, *OF_READS, *OF_LOGS, *OF_COPIES, *AROUND, *OF_LIVENESS]
-
-CHEAP: list[Plant] = [
-    planted.accept_gap,
-    scan_repeats_the_last_key,
-]

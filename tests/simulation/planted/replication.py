@@ -1,9 +1,7 @@
 """Bugs to plant in the rules: each function removes one rule from the production code.
 
-A test that finds nothing proves little until it has found something. Each of these bugs is a
-mistake that a developer could make in one function. `tests.simulation.planted.other_layers` has the
-bugs around the rules (members, storage, clients, gossip). `make plants` shows after how many seeds
-the simulation finds each bug.
+The random workloads have neither checks of expiring keys nor backups. The scenarios of
+`test_deposed_primaries` find those bugs.
 """
 
 from __future__ import annotations
@@ -23,6 +21,7 @@ from kvstore.cluster.replication.reads import Read, Reads
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.node import snapshots
+from tests.simulation.planted.registry import Search, plant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -45,9 +44,8 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.slot import Call, Copy, Slot
     from kvstore.cluster.replication.slot_config import SlotConfig
 
-    Plant = Callable[[pytest.MonkeyPatch], None]
 
-
+@plant(Search.GENERAL)
 def flight_not_judged(patch: pytest.MonkeyPatch) -> None:
     """R1: a condition is checked without the writes in flight."""
     meets, committed = evaluate.meets, b""
@@ -65,6 +63,7 @@ def flight_not_judged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.write", write)
 
 
+@plant(Search.GENERAL)
 def ack_before_fsync(patch: pytest.MonkeyPatch) -> None:
     """R2: a replica acknowledges operations that are only in its memory."""
     take = SlotTable.take_outputs
@@ -80,6 +79,7 @@ def ack_before_fsync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SlotTable, "take_outputs", bad)
 
 
+@plant(Search.GENERAL)
 def accept_gap(patch: pytest.MonkeyPatch) -> None:
     """R2: a replica misses an operation and applies the next one."""
 
@@ -91,6 +91,7 @@ def accept_gap(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.accept", bad)
 
 
+@plant(Search.GENERAL)
 def accept_promised_higher(patch: pytest.MonkeyPatch) -> None:
     """R2: a replica applies an old primary's operation although it promised a newer ballot."""
 
@@ -106,6 +107,7 @@ def accept_promised_higher(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.accept", bad)
 
 
+@plant(Search.GENERAL)
 def commit_on_one(patch: pytest.MonkeyPatch) -> None:
     """R3: one durable copy counts as committed."""
 
@@ -115,6 +117,7 @@ def commit_on_one(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.committed_sequence", bad)
 
 
+@plant(Search.GENERAL)
 def retry_not_looked_up(patch: pytest.MonkeyPatch) -> None:
     """R5: a retry is carried out again."""
 
@@ -124,6 +127,7 @@ def retry_not_looked_up(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.look_up", bad)
 
 
+@plant(Search.GENERAL)
 def conflict_not_logged(patch: pytest.MonkeyPatch) -> None:
     """R5: the failed condition of a retry is not stored."""
     write = writes.write
@@ -135,12 +139,14 @@ def conflict_not_logged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.write", bad)
 
 
+@plant(Search.GENERAL)
 def read_unconfirmed(patch: pytest.MonkeyPatch) -> None:
     """R6: a primary answers reads without asking whether it still is the primary."""
     patch.setattr(Reads, "_choose", lambda *_: [])
     patch.setattr("kvstore.cluster.replication.reads.is_quorum", lambda *_: True)
 
 
+@plant(Search.GENERAL)
 def promise_not_durable(patch: pytest.MonkeyPatch) -> None:
     """R9: a crash loses a promise."""
 
@@ -159,6 +165,7 @@ def promise_not_durable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_prepare", bad)
 
 
+@plant(Search.GENERAL)
 def lead_with_stale_state(patch: pytest.MonkeyPatch) -> None:
     """R9: the candidate does not copy the newest state (best)."""
 
@@ -168,6 +175,7 @@ def lead_with_stale_state(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.best_of", bad)
 
 
+@plant(Search.GENERAL)
 def best_by_sequence(patch: pytest.MonkeyPatch) -> None:
     """R9: the state with the highest sequence counts as best, whatever its ballot."""
 
@@ -177,6 +185,7 @@ def best_by_sequence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.best_of", bad)
 
 
+@plant(Search.GENERAL)
 def establish_any_position(patch: pytest.MonkeyPatch) -> None:
     """R9: a replica enters the ballot at any position."""
 
@@ -187,6 +196,7 @@ def establish_any_position(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_establish", bad)
 
 
+@plant(Search.GENERAL)
 def serve_before_established(patch: pytest.MonkeyPatch) -> None:
     """R9: the candidate serves as soon as it has prepared."""
     good = candidate.establish
@@ -202,6 +212,7 @@ def serve_before_established(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.copying.establish", bad)
 
 
+@plant(Search.GENERAL)
 def transfer_one_side(patch: pytest.MonkeyPatch) -> None:
     """R11: the keys that only the strayed replica changed stay unchanged."""
     good = transfer.content_for
@@ -212,6 +223,7 @@ def transfer_one_side(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.transfer.content_for", bad)
 
 
+@plant(Search.GENERAL)
 def transfer_merges_logs(patch: pytest.MonkeyPatch) -> None:
     """R11: the key log is merged instead of replaced."""
     good = transfer.install
@@ -224,6 +236,7 @@ def transfer_merges_logs(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.install", bad)
 
 
+@plant(Search.GENERAL)
 def self_before_fsync(patch: pytest.MonkeyPatch) -> None:
     """R2: the primary counts itself for operations that are only in its memory."""
     take = SlotTable.take_outputs
@@ -242,6 +255,7 @@ def self_before_fsync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SlotTable, "take_outputs", bad)
 
 
+@plant(Search.GENERAL)
 def accept_not_established(patch: pytest.MonkeyPatch) -> None:
     """R2: a replica that has promised applies operations at any position."""
 
@@ -254,6 +268,7 @@ def accept_not_established(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.accept", bad)
 
 
+@plant(Search.GENERAL)
 def ballot_reused(patch: pytest.MonkeyPatch) -> None:
     """R9: a candidate asks before its own promise is durable, and may choose the ballot again."""
     take = SlotTable.take_outputs
@@ -268,6 +283,7 @@ def ballot_reused(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SlotTable, "take_outputs", bad)
 
 
+@plant(Search.GENERAL)
 def read_uncommitted(patch: pytest.MonkeyPatch) -> None:
     """R6: a read does not wait for the write that it saw."""
 
@@ -280,6 +296,7 @@ def read_uncommitted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Reads, "_answer", bad)
 
 
+@plant(Search.GENERAL)
 def conflict_unconfirmed(patch: pytest.MonkeyPatch) -> None:
     """R3: a failed condition is answered at once."""
 
@@ -292,6 +309,7 @@ def conflict_unconfirmed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.write", bad)
 
 
+@plant(Search.GENERAL)
 def seen_ignored(patch: pytest.MonkeyPatch) -> None:
     """R5: an unknown id is executed, even if the key log no longer reaches back far enough."""
     look_up = writes.look_up
@@ -303,6 +321,7 @@ def seen_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.look_up", bad)
 
 
+@plant(Search.GENERAL)
 def lookup_left_out(patch: pytest.MonkeyPatch) -> None:
     """R5: a first attempt is never looked up, whatever the ballot of its ``seen``."""
 
@@ -313,6 +332,7 @@ def lookup_left_out(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.write", bad)
 
 
+@plant(Search.GENERAL)
 def retried_not_kept(patch: pytest.MonkeyPatch) -> None:
     """R5: a late first attempt is executed although a retry came before it."""
 
@@ -323,6 +343,7 @@ def retried_not_kept(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.slot_table.write", bad)
 
 
+@plant(Search.GENERAL)
 def seen_uncommitted(patch: pytest.MonkeyPatch) -> None:
     """R5: clients receive the newest position, committed or not."""
     look_up = writes.look_up
@@ -334,6 +355,7 @@ def seen_uncommitted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.look_up", bad)
 
 
+@plant(Search.GENERAL)
 def answers_before_commit(patch: pytest.MonkeyPatch) -> None:
     """R3: a write is answered when it is proposed."""
 
@@ -359,6 +381,7 @@ def answers_before_commit(patch: pytest.MonkeyPatch) -> None:
 _EARLY: list[tuple[Any, Any]] = []
 
 
+@plant(Search.GENERAL)
 def deposed_says_refused(patch: pytest.MonkeyPatch) -> None:
     """R4: the operations in flight at a deposed primary count as never started."""
 
@@ -373,6 +396,7 @@ def deposed_says_refused(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.copying.step_down", bad)
 
 
+@plant(Search.GENERAL)
 def deposed_leads_on(patch: pytest.MonkeyPatch) -> None:
     """R4: a primary continues although it heard of a higher promise."""
 
@@ -383,6 +407,7 @@ def deposed_leads_on(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_refuse", bad)
 
 
+@plant(Search.GENERAL)
 def expired_stays(patch: pytest.MonkeyPatch) -> None:
     """R7: an expired key is answered as absent, but not deleted."""
     for module in (
@@ -396,11 +421,13 @@ def expired_stays(patch: pytest.MonkeyPatch) -> None:
         )
 
 
+@plant(search=None)
 def checked_key_stays(patch: pytest.MonkeyPatch) -> None:
     """R7: a batch takes an expired key that it only checks for absent, but does not delete it."""
     patch.setattr(evaluate, "_delete_if_expired", lambda key, live, prefix, ctx: [])
 
 
+@plant(Search.GENERAL)
 def delete_not_logged(patch: pytest.MonkeyPatch) -> None:
     """R8: the key log does not contain which key was deleted."""
 
@@ -411,6 +438,7 @@ def delete_not_logged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.encode_entry", bad)
 
 
+@plant(Search.GENERAL)
 def stateless_promises(patch: pytest.MonkeyPatch) -> None:
     """R9: a node that has left the slot promises, and its promise counts."""
 
@@ -426,6 +454,7 @@ def stateless_promises(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_prepare", bad)
 
 
+@plant(Search.GENERAL)
 def transfer_not_atomic(patch: pytest.MonkeyPatch) -> None:
     """R11: the records are stored first, the position in a later step."""
     good = transfer.install
@@ -440,6 +469,7 @@ def transfer_not_atomic(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.install", bad)
 
 
+@plant(Search.GENERAL)
 def transfer_keeps_deleted(patch: pytest.MonkeyPatch) -> None:
     """R11: keys that the source does not have are kept."""
     good = transfer.install
@@ -453,6 +483,7 @@ def transfer_keeps_deleted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.candidate.install", bad)
 
 
+@plant(Search.GENERAL)
 def transfer_at_any_position(patch: pytest.MonkeyPatch) -> None:
     """R11: content is applied at another position than the one it was made for."""
 
@@ -463,6 +494,7 @@ def transfer_at_any_position(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_install", bad)
 
 
+@plant(Search.GENERAL)
 def copy_misses_operations(patch: pytest.MonkeyPatch) -> None:
     """R11: operations during a whole copy are not applied to it."""
     follow = writes.follow
@@ -476,6 +508,7 @@ def copy_misses_operations(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.writes.follow", bad)
 
 
+@plant(Search.GENERAL)
 def copy_skips_a_row(patch: pytest.MonkeyPatch) -> None:
     """R11: a record between two pages of a whole copy is lost."""
 
@@ -487,6 +520,7 @@ def copy_skips_a_row(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.replication.transfer.page", bad)
 
 
+@plant(Search.GENERAL)
 def copy_forgets_the_promise(patch: pytest.MonkeyPatch) -> None:
     """R11: a whole copy replaces a slot that promised a higher ballot meanwhile."""
 
@@ -498,54 +532,13 @@ def copy_forgets_the_promise(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("kvstore.cluster.dispatch.on_chunk", bad)
 
 
+@plant(search=None)
 def backup_trusts_any_primary(patch: pytest.MonkeyPatch) -> None:
     """R6: a snapshot takes the copy of a primary although a higher ballot is established."""
     patch.setattr(snapshots, "_is_deposed", lambda position, copies: False)
 
 
+@plant(search=None)
 def backup_unconfirmed(patch: pytest.MonkeyPatch) -> None:
     """R6: a snapshot takes the copy of a primary that no quorum confirms."""
     patch.setattr(snapshots, "_copies_needed", lambda config, me: 1)
-
-
-# The random workloads have neither checks of expiring keys nor backups, so these three are not in
-# `PLANTS`. The scenarios of `test_deposed_primaries` find them.
-
-PLANTS: list[Plant] = [
-    flight_not_judged,
-    ack_before_fsync,
-    self_before_fsync,
-    accept_gap,
-    accept_promised_higher,
-    accept_not_established,
-    commit_on_one,
-    answers_before_commit,
-    conflict_unconfirmed,
-    deposed_says_refused,
-    deposed_leads_on,
-    retry_not_looked_up,
-    conflict_not_logged,
-    seen_ignored,
-    seen_uncommitted,
-    lookup_left_out,
-    retried_not_kept,
-    read_unconfirmed,
-    read_uncommitted,
-    expired_stays,
-    delete_not_logged,
-    promise_not_durable,
-    ballot_reused,
-    stateless_promises,
-    lead_with_stale_state,
-    best_by_sequence,
-    establish_any_position,
-    serve_before_established,
-    transfer_one_side,
-    transfer_merges_logs,
-    transfer_not_atomic,
-    transfer_keeps_deleted,
-    transfer_at_any_position,
-    copy_misses_operations,
-    copy_skips_a_row,
-    copy_forgets_the_promise,
-]

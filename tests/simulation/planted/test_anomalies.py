@@ -12,6 +12,7 @@ import pytest
 from kvstore import AsyncClient
 from kvstore.cluster.slot_table import SlotTable
 from tests.simulation import plants, simulate
+from tests.simulation.planted.registry import Bug, Search
 from tests.simulation.search.plan import TransactionWork, draw_plan
 from tests.simulation.search.shrink import run
 from tests.simulation.search.world import SLOT_COUNT
@@ -22,7 +23,7 @@ PLAN = replace(
     draw_plan(0),
     nodes=1,
     callers=1,
-    customers=1,
+    workload_clients=1,
     keys=2,
     observers=0,
     faults=(),
@@ -113,7 +114,7 @@ def test_missing_deletions_are_found(deliver):
 def test_missing_events_of_transactions_are_found(deliver, kind, dropped):
     deliver(lambda events: [] if events[-1].type == dropped else events[-1:])
     work = TransactionWork(
-        customers=2, keys=3, kinds=(kind,), step_fault_chance=0.0, is_contended=True
+        workload_clients=2, keys=3, kinds=(kind,), step_fault_chance=0.0, is_contended=True
     )
     _, fault = run(0, replace(PLAN, kinds=("get",), observers=1, transactions=work))
     assert "no event for" in fault
@@ -140,6 +141,6 @@ def test_a_plant_that_crashes_does_not_count_as_found(monkeypatch):
     def outdated(patch):
         patch.setattr(SlotTable, "__init__", lambda table, *_, **__: table.renamed)
 
-    monkeypatch.setattr(plants, "ALL", [outdated])
+    monkeypatch.setattr(plants, "all_bugs", lambda: {"outdated": Bug(outdated, Search.GENERAL)})
     with pytest.raises(AssertionError, match="outdated is planted wrong"):
         plants.catch("outdated", seeds_max=1)

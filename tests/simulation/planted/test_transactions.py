@@ -7,7 +7,8 @@ from tests.cluster import test_rules_transactions as rules
 from tests.cluster import test_rules_validation as scans
 from tests.node import test_transactions as nodes
 from tests.node.test_transactions import earlier  # noqa: F401
-from tests.simulation.planted.transactions import PLANTS
+from tests.simulation.planted import transactions
+from tests.simulation.planted.registry import searchable_in
 from tests.simulation.runtime.held_steps import TransactingCluster
 from tests.simulation.scenarios.backups import test_transaction_backups as backups
 from tests.simulation.scenarios.transactions import test_increments as increments
@@ -15,6 +16,8 @@ from tests.simulation.scenarios.transactions import test_known_positions as know
 from tests.simulation.scenarios.transactions import test_one_step as one_step
 from tests.simulation.scenarios.transactions import test_transaction_progress as progress
 from tests.simulation.scenarios.transactions import test_transaction_races as races
+
+PLANTS = searchable_in(transactions)
 
 
 def rule(test, *arguments):

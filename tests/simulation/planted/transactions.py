@@ -49,14 +49,7 @@ from kvstore.node import snapshots
 from kvstore.node.membership.transaction_support import TransactionSupport
 from kvstore.node.snapshots import Snapshots
 from kvstore.wire.protocol import Kept
-
-PLANTS = {}
-"""All bugs of this file, by name."""
-
-
-def plant(function):
-    PLANTS[function.__name__] = function
-    return function
+from tests.simulation.planted.registry import Search, plant
 
 
 def wrap(patch, owner, name):
@@ -88,25 +81,25 @@ def _send_before_commit(patch, is_early):
         send(self, locks, 0 if is_early(step) else needs, step)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def vote_before_commit(patch):
     """R22: a participant votes for an intent that is only proposed."""
     _send_before_commit(patch, lambda step: type(step) is Vote and type(step.result) is Done)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def conflict_vote_before_commit(patch):
     """R22: a participant votes with a conflict that no quorum has confirmed."""
     _send_before_commit(patch, lambda step: type(step) is Vote and type(step.result) is Conflict)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def retries_pile_up(patch):
     """R22: a retry opens a second coordination while the first one is open."""
     patch.setattr(Coordinator, "_must_queue", lambda self, home, call: self.is_draining)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def attempt_outlives_ballot(patch):
     """R22: a retry in a new ballot goes on with the votes of the old one."""
     abandoned = {}
@@ -127,7 +120,7 @@ def attempt_outlives_ballot(patch):
         self._lock_next(new)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def decision_after_abort(patch):
     """R22: a coordination whose votes are late releases its intents, but stays open."""
 
@@ -140,7 +133,7 @@ def decision_after_abort(patch):
         tick(self, home)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def withdrawn_call_stays_open(patch):
     """R22: a caller is told that nothing was written, and its coordination goes on."""
 
@@ -159,19 +152,19 @@ def _ignore_locks(patch, ignores):
         return None if ignores(subject, op) else obstacle(self, subject, op)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def get_ignores_lock(patch):
     """R23: a get does not wait for a lock."""
     _ignore_locks(patch, lambda _, op: isinstance(op, Get))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def write_ignores_lock(patch):
     """R23: a client's write does not wait for a lock."""
     _ignore_locks(patch, lambda by, op: type(by) is Call and not isinstance(op, Get | Scan))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def checks_take_no_lock(patch):
     """R23: a key that an intent only checks may be written."""
 
@@ -186,19 +179,19 @@ def _read_without_locks(patch, name):
         return with_value(self.ctx, "locks", {}, lambda: read(self, *arguments, **options))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def fast_get_ignores_lock(patch):
     """R23: the path for many gets at once does not look at locks."""
     _read_without_locks(patch, "join_gets")
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def embedded_get_ignores_lock(patch):
     """R23: a get of the embedded store on the caller's thread does not look at locks."""
     _read_without_locks(patch, "read_alone")
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def scan_misses_new_keys(patch):
     """R23: a scan waits only for the locks of keys that are stored already."""
 
@@ -209,13 +202,13 @@ def scan_misses_new_keys(patch):
         return with_value(self, "exclusive", stored, blocks_scan, self, scan)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def search_ignores_intents(patch):
     """R23: a search calls a slot empty although an intent has a key with the prefix."""
     patch.setattr(SlotLocks, "may_change", lambda self, prefix: False)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def expiry_ignores_lock(patch):
     """R23: the background expiry deletes a locked key."""
 
@@ -226,7 +219,7 @@ def expiry_ignores_lock(patch):
     wrap(patch, expiry, "delete_expired")(without_locks)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def expired_locked_key_is_absent(patch):
     """R23: a call that finds a key expired under a shared lock treats it as absent."""
     patch.setattr(SlotLocks, "_has_expired", lambda self, key: False)
@@ -240,13 +233,13 @@ def expired_locked_key_is_absent(patch):
 # -- R24 and R25: the order of locks, and the decision -------------------------------------------
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def every_prepare_waits(patch):
     """R24: all participants may wait for a lock, so two batches can wait for each other."""
     patch.setattr(deadlocks, "may_wait", lambda subject, holder: True)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def order_overrides_priority(patch):
     """R24: a decision waits for an intent of higher priority, which may be waiting for it."""
 
@@ -255,7 +248,7 @@ def order_overrides_priority(patch):
         return type(subject) is Coordination or may_wait(subject, holder)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def home_not_checked_again(patch):
     """R25: the home checks its conditions only before it asks the participants."""
 
@@ -267,7 +260,7 @@ def home_not_checked_again(patch):
         write(self, coordination, call)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def decision_skips_rule_5(patch):
     """R25: the home looks up the operation id only before it asks the participants."""
 
@@ -277,7 +270,7 @@ def decision_skips_rule_5(patch):
         return not is_deciding and answer_or_hold(self, home, call, own)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def refused_retry_not_logged(patch):
     """R25: the conflict of a retry is not logged, so an earlier attempt can still commit."""
 
@@ -292,7 +285,7 @@ def refused_retry_not_logged(patch):
 # -- R26 to R28: finishing -----------------------------------------------------------------------
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def finish_before_commit(patch):
     """R26: the home sends `Finish` for a decision that is only proposed."""
 
@@ -302,7 +295,7 @@ def finish_before_commit(patch):
         self.send_finishes(coordination)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def deposed_home_aborts(patch):
     """R26: a home that steps down aborts the coordinations whose decisions are in flight."""
 
@@ -316,7 +309,7 @@ def deposed_home_aborts(patch):
         return take(self)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def finish_ignores_version(patch):
     """R26: `Finish` commits any intent of its coordination, also that of a late `Lock`."""
 
@@ -328,7 +321,7 @@ def finish_ignores_version(patch):
         )
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def finish_checks_conditions(patch):
     """R26: `Finish` stores nothing if a key of the intent has expired since the vote."""
 
@@ -342,13 +335,13 @@ def finish_checks_conditions(patch):
         on_finish(self, locks, finish)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def records_get_prepare_version(patch):
     """R26: the records keep the version of their intent, so versions do not grow in the slot."""
     patch.setattr(participant, "finished_changes", lambda intent, version: intent.changes)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def finished_before_commit(patch):
     """R26: a participant answers `Finished` before the removal of its intent is committed."""
     _send_before_commit(patch, lambda step: type(step) is Finished)
@@ -360,13 +353,13 @@ def _ignore_ballot(patch, kind):
         return NO_BALLOT if type(body) is kind else newest_ballot(body)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def finished_ignores_ballot(patch):
     """R26: a deposed primary, which has never seen the intent, answers `Finished`."""
     _ignore_ballot(patch, Finish)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def decision_forgotten_early(patch):
     """R27: the home deletes a decision when the first participant has answered."""
 
@@ -376,7 +369,7 @@ def decision_forgotten_early(patch):
             on_finished(self, home, Finished(finished.id, number))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def decision_in_key_log(patch):
     """R27: a decision lasts only as long as its entry in a short key log."""
 
@@ -389,13 +382,13 @@ def decision_in_key_log(patch):
         tick(self, home)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def inquire_ignores_ballot(patch):
     """R28: a deposed home says that a coordination of its successor was aborted."""
     _ignore_ballot(patch, Inquire)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def open_attempt_is_absent(patch):
     """R28: the home says that an open coordination was aborted."""
 
@@ -405,7 +398,7 @@ def open_attempt_is_absent(patch):
         with_value(home, "coordinations", closed, on_inquire, self, home, inquire)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def inquire_answers_uncommitted_decision(patch):
     """R28: the home answers an inquiry from a decision that is only proposed."""
 
@@ -421,13 +414,13 @@ def inquire_answers_uncommitted_decision(patch):
 # -- R29: reading --------------------------------------------------------------------------------
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def newest_across_slots(patch):
     """R29: the client compares versions of different slots, and skips a validation."""
     patch.setattr(read_set, "slots_of", lambda keys, slot_count: [0] * len(keys))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def positions_learned_during_run(patch):
     """R29: a run trusts positions that its client has learned since the run began."""
 
@@ -437,13 +430,13 @@ def positions_learned_during_run(patch):
         self._at_start = self._shared
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def positions_outlive_connections(patch):
     """R29: a client keeps its positions when it connects again."""
     patch.setattr(ConnectionEpoch, "renew", lambda self: None)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def run_keeps_old_positions(patch):
     """R29: a run keeps its positions although it had to connect again."""
 
@@ -453,7 +446,7 @@ def run_keeps_old_positions(patch):
         return of_slot(self, slot)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def lock_waits_for_pause(patch):
     """R29: a coordination waits for a pause, while the reader may wait for its locks."""
 
@@ -464,13 +457,13 @@ def lock_waits_for_pause(patch):
         return refusal(self, locks, as_call)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def pause_never_ends(patch):
     """R29: a pause whose `Resume` is lost stays."""
     patch.setattr(Pauses, "tick", lambda self, locks: None)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def paused_read_not_validated(patch):
     """R29: a node trusts its pause, and reads only once."""
     patch.setattr("kvstore.node.paused_reads.read_validated", reading.read_records)
@@ -488,25 +481,25 @@ def _pass_the_hold(patch, kind):
         with_value(self._ctx, "holds_writes", holds_writes, deliver, self, step)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def decision_passes_the_hold(patch):
     """R30: a node that holds writes for a snapshot takes votes, and decides."""
     _pass_the_hold(patch, Vote)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def finish_passes_the_hold(patch):
     """R30: a node that holds writes for a snapshot stores the records of an intent."""
     _pass_the_hold(patch, Finish)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def unfinished_ignored(patch):
     """R30: a snapshot is taken although the writes of a decision are still in an intent."""
     patch.setattr(Transactions, "unfinished", lambda self: set())
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def unfinished_ignores_decision_in_flight(patch):
     """R30: only committed decisions count as unfinished."""
 
@@ -517,7 +510,7 @@ def unfinished_ignores_decision_in_flight(patch):
     patch.setattr(Transactions, "unfinished", unfinished)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def unfinished_noted_at_keep(patch):
     """R30: a node reports what is unfinished when it keeps the snapshot, and not at the hold."""
     _pass_the_hold(patch, Finished)
@@ -529,13 +522,13 @@ def unfinished_noted_at_keep(patch):
         return replace(kept, unfinished=b"") if is_finished and type(kept) is Kept else kept
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def attempts_begin_after_drain(patch):
     """R30: a drain stops nothing, so a backup of a busy cluster never finds a moment."""
     patch.setattr(Transactions, "is_draining", property(lambda _: False, lambda *_: None))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def backup_counts_deposed_primary(patch):
     """R30: a backup that claims to be whole takes primaries that no quorum confirms."""
 
@@ -548,7 +541,7 @@ def backup_counts_deposed_primary(patch):
 # -- R31: releases -------------------------------------------------------------------------------
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def earlier_release_leads_intents(patch):
     """R31: a node with intents goes on replicating to a node that would ignore their locks."""
     patch.setattr(TransactionSupport, "refusal", lambda self, handshake: "")
@@ -561,13 +554,13 @@ def earlier_release_leads_intents(patch):
 # -- R32: takeovers, damage and full disks -------------------------------------------------------
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def locks_not_loaded(patch):
     """R32: a new primary loads the decisions of its slot, but not the intents."""
     wrap(patch, loading, "_read")(lambda read, slot, ctx: ([], read(slot, ctx)[1]))
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def locks_loaded_after_serving(patch):
     """R32: a new primary loads intents and decisions at its first timer after it serves."""
     late = {}
@@ -585,7 +578,7 @@ def locks_loaded_after_serving(patch):
         tick(self)
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def unreadable_intent_is_absent(patch):
     """R32: a new primary that cannot read an intent or a decision goes on without them."""
 
@@ -597,7 +590,7 @@ def unreadable_intent_is_absent(patch):
             return [], {}
 
 
-@plant
+@plant(Search.TRANSACTIONS)
 def full_disk_refuses_finish(patch):
     """R32: full members do not store the records of a `Finish`."""
     patch.setattr(space, "is_transaction_key", lambda key: False)
@@ -606,7 +599,7 @@ def full_disk_refuses_finish(patch):
 # -- R33: validation by key logs -----------------------------------------------------------------
 
 
-@plant
+@plant(Search.PHANTOMS)
 def home_not_locked(patch):
     """R33: the home validates the ranges while its own keys are free."""
     patch.setattr(
@@ -619,7 +612,7 @@ def home_not_locked(patch):
         ctx.locks[coordination.id.home].remove(coordination.held)
 
 
-@plant
+@plant(Search.PHANTOMS)
 def validation_before_locks(patch):
     """R33: the home validates the ranges first, and then locks and decides."""
     waiting, validated = {}, set()
@@ -645,13 +638,13 @@ def validation_before_locks(patch):
             self.coordinator.on_validated(coordination, refusal)
 
 
-@plant
+@plant(Search.PHANTOMS)
 def validation_ignores_locks(patch):
     """R33: a validation misses writes that are still in an intent."""
     patch.setattr(Validator, "_is_locked", lambda *_: False)
 
 
-@plant
+@plant(Search.PHANTOMS)
 def validation_compares_contents(patch):
     """R33: a validation misses a key that came and went, as a digest of a second read would."""
 
@@ -676,7 +669,7 @@ def validation_compares_contents(patch):
 # -- R34: increments -----------------------------------------------------------------------------
 
 
-@plant
+@plant(Search.PHANTOMS)
 def increment_ignores_lock(patch):
     """R34: an increment does not wait for a lock, as if the intent held an amount and not a sum."""
 
@@ -686,7 +679,7 @@ def increment_ignores_lock(patch):
         return None if only_adds else obstacle(self, subject, op)
 
 
-@plant
+@plant(Search.PHANTOMS)
 def wrong_counter_is_skipped(patch):
     """R34: a batch commits without an increment that cannot be added."""
 
@@ -696,7 +689,7 @@ def wrong_counter_is_skipped(patch):
         return changes or [], Done(version)
 
 
-@plant
+@plant(Search.ONE_NODE)
 def one_step_in_separate_writes(patch):
     """R36: each part is a write of its own, in a way that the assertion does not notice."""
 

@@ -62,13 +62,13 @@ class Network:
         self.cuts: set[tuple[str, str]] = set()
         """(from, to) pairs between which nothing gets through."""
         self._lasting_cuts: set[tuple[str, str]] = set()
-        """Those of `cuts` that `mend` leaves."""
+        """Those of `cuts` that `heal` leaves."""
         self.closed_ports: set[tuple[str, str]] = set()
         """(from, to) pairs for which a firewall drops new connections, in that direction only."""
         self.slow: dict[str, float] = {}
         """Host -> factor for the delay of everything from and to it."""
         self.bytes_per_s: dict[str, float] = {}
-        """Host -> its bandwidth, which `mend` leaves."""
+        """Host -> its bandwidth, which `heal` leaves."""
         self._busy_until: dict[tuple[str, str], float] = {}
         """(host, "in" or "out") -> when the pieces that wait for that link will have passed."""
         self._listeners: dict[str, tuple[Process, Callable[[], Any]]] = {}
@@ -90,14 +90,14 @@ class Network:
         return (here, there) in self._lasting_cuts or (there, here) in self._lasting_cuts
 
     def end_lasting_cuts(self) -> None:
-        """Mend everything, and reset the connections whose other end has gone meanwhile."""
+        """Heal everything, and reset the connections whose other end has gone meanwhile."""
         self._lasting_cuts.clear()
-        self.mend()
+        self.heal()
         for end in list(self._ends):
             if end.orphaned:
                 end.reset()
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Let everything through again, stalled bytes first. Only lasting cuts stay."""
         self.cuts &= self._lasting_cuts
         self.closed_ports.clear()

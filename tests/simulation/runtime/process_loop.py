@@ -61,7 +61,7 @@ class Universe:
         """The first uncaught exception of any process."""
         self.log: list[str] | None = None
         """A log for people; None unless it was requested."""
-        self.chronicler: Callable[[], None] | None = None
+        self.after_step: Callable[[], None] | None = None
         """Called after each step, to add to the log."""
         self.heap: list[tuple[float, int, Callable[[], None]]] = []
         """The events, the next one first."""
@@ -95,15 +95,15 @@ class Universe:
         Raises:
             Violation: something raised that no process caught.
         """
-        heap, pop, chronicler = self.heap, heapq.heappop, self.chronicler
+        heap, pop, after_step = self.heap, heapq.heappop, self.after_step
         before = events._get_running_loop()
         try:
             while heap and heap[0][0] <= until:
                 self.now, _, action = pop(heap)
                 self.steps += 1
                 action()
-                if chronicler is not None:
-                    chronicler()
+                if after_step is not None:
+                    after_step()
                 if self.failure is not None:
                     raise Violation(f"uncaught: {self.failure!r}") from self.failure
                 if stop is not None and stop():

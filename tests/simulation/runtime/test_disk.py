@@ -53,7 +53,9 @@ def test_a_disk_that_hangs_is_no_excuse_if_all_others_are_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = hanging()
-    world.universe.at(8.0, lambda: monkeypatch.setattr(world.auditor, "is_served", lambda: False))
+    world.universe.at(
+        8.0, lambda: monkeypatch.setattr(world.invariants, "is_served", lambda: False)
+    )
     with pytest.raises(Violation, match="not served"):
         world.run()
     assert world.universe.now == pytest.approx(HEAL_AT + SERVING_S_MAX, abs=0.5)

@@ -47,7 +47,7 @@ def test_data_on_a_slow_link_arrives_soon_after_its_repair() -> None:
     network.slow["n1"] = 100.0
     for task in dialled:
         task.result()[0].write(b"x")
-    network.mend()
+    network.heal()
     universe.run(2.1 + UNACKNOWLEDGED_MS_MAX / 1_000)
     assert heard == [b"x"] * CONNECTIONS
 
@@ -69,7 +69,7 @@ def test_a_lasting_cut_of_either_direction_times_a_sender_out(cut, arrives):
     transport.write(b"first")
     universe.run(universe.now + 2 * RETRANSMIT_S)
     transport.write(b"second")
-    network.mend()
+    network.heal()
     universe.run(10.0)
     assert heard == arrives
     assert isinstance(sender.error, TimeoutError)

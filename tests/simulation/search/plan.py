@@ -97,15 +97,15 @@ class Fault(NamedTuple):
 
 
 class TransactionWork(NamedTuple):
-    """The customers that use transactions across slots (`workloads/across_slots.py`)."""
+    """The workload clients that use transactions across slots (`workloads/across_slots.py`)."""
 
-    customers: int
+    workload_clients: int
     keys: int
     kinds: tuple[str, ...]
     step_fault_chance: float
     """Probability that a step is lost, late or duplicated."""
     is_contended: bool
-    """The customers begin each round at the same moment, and do not pause."""
+    """The workload clients begin each round at the same moment, and do not pause."""
     root: str = ""
     """The prefix of the workloads of `tests.simulation.workloads.phantoms`, if `kinds` has any."""
 
@@ -145,7 +145,7 @@ class Speeds(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """Limits of a coordinating node that a few customers can reach (R22, R24)."""
+    """Limits of a coordinating node that a few workload clients can reach (R22, R24)."""
 
     votes: int
     waiting_calls: int
@@ -190,13 +190,13 @@ class Plan:
     skew_seconds: float
     """Largest difference between two wall clocks."""
     callers: int
-    customers: int
+    workload_clients: int
     observers: int
     round_seconds: float
-    """All customers work at the beginning of a round, when most faults happen, and rest
+    """All workload clients work at the beginning of a round, when most faults happen, and rest
     afterwards."""
     burst_operations: int
-    """Average number of operations before a customer rests."""
+    """Average number of operations before a workload client rests."""
     pause_seconds: float
     timeout_s: float
     """Time limit of a client's call; short ones leave outcomes unknown."""
@@ -235,11 +235,11 @@ def draw_plan(seed: int) -> Plan:
     chaos_seconds = rng.choice(CHAOS_S)
     round_seconds = rng.choice((3.0, 6.0, 12.0))
     faults_a_round = rng.choice((0.7, 2.0, 4.0))
-    customers = rng.choice((1, 1, 2, 4))
+    workload_clients = rng.choice((1, 1, 2, 4))
     callers = rng.choice((1, 2, 3))
     operations = rng.choice(OPERATIONS)
     later = {name: rng_of(seed, name) for name, _ in LATER_FAULTS}
-    burst = operations * round_seconds / (chaos_seconds * customers * callers)
+    burst = operations * round_seconds / (chaos_seconds * workload_clients * callers)
     plan = Plan(
         nodes=rng.choice((3, 3, 3, 4, 5)),
         delay_seconds=rng.choice((0.0001, 0.0005, 0.003)),
@@ -248,7 +248,7 @@ def draw_plan(seed: int) -> Plan:
         slow_sync_chance=rng.choice((0.0, 0.02)),
         skew_seconds=rng.choice((2.0, 2.0, 7_200.0)),
         callers=callers,
-        customers=customers,
+        workload_clients=workload_clients,
         observers=rng.choice((0, 0, 1)),
         round_seconds=round_seconds,
         burst_operations=max(2, round(burst)),
@@ -291,7 +291,7 @@ def draw_whole_plan(seed: int) -> Plan:
         return plan
     kinds = [kind for kind in TRANSACTION_KINDS if rng.random() < 0.7]
     work = TransactionWork(
-        customers=rng.choice((2, 3, 4)),
+        workload_clients=rng.choice((2, 3, 4)),
         keys=rng.choice((2, 3, 4)),
         kinds=(rng.choice(("span", "transact", "bank")), *kinds),
         step_fault_chance=rng.choice((0.0, 0.05, 0.2)),
@@ -395,12 +395,12 @@ def _with_scans(plan: Plan, rng: Random) -> Plan:
     if chance < SCANS_SHARE:
         work = work._replace(kinds=(*work.kinds, *("range",) * 4, "scan"))
     elif chance < SCANS_SHARE + PHANTOMS_SHARE:
-        workloads = rng.sample(WORKLOADS, 2)  # few, so that the customers meet
+        workloads = rng.sample(WORKLOADS, 2)  # few, so that the workload clients meet
         (root,) = rng.choices(ROOTS, weights=(1, 3))
         work = work._replace(kinds=(work.kinds[0], *workloads * 5), root=root, is_contended=True)
         # Competing transactions of one client wait for each other. Fewer plain operations
         # pay for the additional clients.
-        plan = replace(plan, callers=3, customers=1, burst_operations=2)
+        plan = replace(plan, callers=3, workload_clients=1, burst_operations=2)
     return replace(plan, transactions=work)
 
 

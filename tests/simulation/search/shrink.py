@@ -64,7 +64,9 @@ class Shrinker:
                 if rest:
                     self._try(lambda plan, rest=rest: replace(plan, kinds=rest))  # type: ignore[misc]
             self._while_it_fails(lambda plan: replace(plan, callers=plan.callers - 1))
-            self._while_it_fails(lambda plan: replace(plan, customers=plan.customers - 1))
+            self._while_it_fails(
+                lambda plan: replace(plan, workload_clients=plan.workload_clients - 1)
+            )
             self._while_it_fails(lambda plan: replace(plan, keys=plan.keys - 1))
             self._while_it_fails(_shorter)
         self._faults()
@@ -99,7 +101,7 @@ class Shrinker:
 
 
 def _is_sane(plan: Plan) -> bool:
-    return min(plan.callers, plan.customers, plan.keys) >= 1 and plan.chaos_seconds >= 0.1
+    return min(plan.callers, plan.workload_clients, plan.keys) >= 1 and plan.chaos_seconds >= 0.1
 
 
 def _with_reliable_steps(plan: Plan) -> Plan:
@@ -118,7 +120,7 @@ def story(world: World, fault: str) -> Iterator[str]:
 
     If it concerns some slots only, the events of other slots are left out.
     """
-    count = world.auditor.slot_count
+    count = world.invariants.slot_count
     events = [
         (event, {slot_of(key.encode(), count) for key in event.keys})
         for event in world.history.events

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tests.simulation.search.world import World
 
 
-class Chronicle:
+class StateLog:
     """Adds a line to the log whenever a replica has changed."""
 
     def __init__(self, world: World) -> None:

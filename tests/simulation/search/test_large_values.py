@@ -1,8 +1,8 @@
 """Large values in whole simulated clusters: nothing dangles, and nothing leaks.
 
-Customers put, overwrite, delete and read large values, and give uploads up midway, while nodes
-crash and links fail. A value says itself what it should be, so a mix of two is noticed. In the end
-all values must be whole, and the disks must hold their content and nothing else.
+Workload clients put, overwrite, delete and read large values, and give uploads up midway, while
+nodes crash and links fail. A value says itself what it should be, so a mix of two is noticed. In
+the end all values must be whole, and the disks must hold their content and nothing else.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ SMALLER = (
 )
 
 
-class LargeCustomer:
+class LargeValueClient:
     """Works with large values until it is stopped."""
 
     def __init__(self, caller: Caller, number: int, rng: Random) -> None:
@@ -106,16 +106,16 @@ def check_whole(value: Any) -> None:
 
 
 class LargeWorld(World):
-    """Its customers know large values only."""
+    """Its workload clients know large values only."""
 
-    def _start_customers(self) -> list[asyncio.Task[None]]:
-        self.customers = [
-            LargeCustomer(caller, number, rng_of(self.seed, "large", number))
+    def _start_workload_clients(self) -> list[asyncio.Task[None]]:
+        self.workload_clients = [
+            LargeValueClient(caller, number, rng_of(self.seed, "large", number))
             for number, caller in enumerate(self.callers)
         ]
         return [
-            caller.process.spawn(customer.run())
-            for caller, customer in zip(self.callers, self.customers, strict=True)
+            caller.process.spawn(workload_client.run())
+            for caller, workload_client in zip(self.callers, self.workload_clients, strict=True)
         ]
 
     def _look_back(self) -> None:

@@ -13,8 +13,9 @@ import pytest
 
 from kvstore.cluster.slot_table import SlotTable
 from tests.simulation.planted import replication as planted
-from tests.simulation.planted.other_layers import ALL, CHEAP
-from tests.simulation.plants import is_slip
+from tests.simulation.planted.other_layers import scan_repeats_the_last_key
+from tests.simulation.planted.registry import all_bugs
+from tests.simulation.plants import default_names, is_slip
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.search.plan import draw_plan, draw_whole_plan
 from tests.simulation.search.shrink import Shrinker, kind_of, run, story
@@ -26,7 +27,7 @@ from tests.simulation.workloads.watches import changes_of
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.replication.messages import SlotMessage
-    from tests.simulation.planted.replication import Plant
+    from tests.simulation.planted.registry import Plant
     from tests.simulation.search.plan import Plan
 
 CHAOS_S = 5.0
@@ -40,8 +41,6 @@ FOUND: list[int] = [20_072, 100_168]
 
 PLANTED_SEEDS_MAX = 20
 
-SLOW_TO_FIND = {planted.accept_gap}
-
 
 @pytest.fixture(autouse=True)
 def _quiet() -> None:
@@ -49,7 +48,7 @@ def _quiet() -> None:
 
 
 @pytest.mark.parametrize("seeds", chunks(300, size=5, quick=5))
-def test_every_promise_is_kept(seeds):
+def test_invariants_hold(seeds):
     worlds = [World(seed, shortened(draw_plan(seed))) for seed in seeds]
     for world in worlds:
         world.run()
@@ -58,7 +57,7 @@ def test_every_promise_is_kept(seeds):
 
 
 @pytest.mark.parametrize("seeds", chunks(80, size=2, quick=2))
-def test_every_promise_is_kept_with_transactions_across_slots(seeds):
+def test_invariants_hold_with_transactions_across_slots(seeds):
     worlds = [World(seed, shortened(draw_whole_plan(seed))) for seed in seeds]
     for world in worlds:
         world.run()
@@ -120,20 +119,15 @@ def test_a_growing_table_of_a_node_is_found(monkeypatch: pytest.MonkeyPatch) -> 
         World(7).run()
 
 
-@pytest.mark.parametrize("plant", ALL)
+@pytest.mark.parametrize("name", default_names())
 @pytest.mark.long
-def test_every_planted_bug_can_be_applied(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_planted_bug_can_be_applied(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant = all_bugs()[name].apply
     plant(monkeypatch)  # raises if the name does not exist
     assert plant.__doc__
 
 
-@pytest.mark.parametrize(
-    "plant",
-    [
-        pytest.param(plant, marks=pytest.mark.long) if plant in SLOW_TO_FIND else plant
-        for plant in CHEAP
-    ],
-)
+@pytest.mark.parametrize("plant", [planted.accept_gap, scan_repeats_the_last_key])
 @pytest.mark.long
 def test_a_planted_bug_is_found(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)

@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
-from tests.simulation.checkers.cluster_invariants import Auditor
+from tests.simulation.checkers.cluster_invariants import ClusterInvariants
 from tests.simulation.checkers.linearizability import Checker, invented, written_twice
 from tests.simulation.checkers.liveness import Liveness
 from tests.simulation.faults.chaos import COPIES_MIN, Chaos
@@ -33,18 +33,18 @@ from tests.simulation.runtime.network import Network, ack_timeouts
 from tests.simulation.runtime.process_loop import Universe, Violation
 from tests.simulation.search.knobs import turned
 from tests.simulation.search.plan import draw_plan, rng_of
-from tests.simulation.search.state_log import Chronicle
+from tests.simulation.search.state_log import StateLog
 from tests.simulation.workloads.across_slots import (
     CALM_TIMEOUT_S,
     KEY_PREFIX,
     Bank,
-    TransactingCustomer,
+    TransactingClient,
 )
 from tests.simulation.workloads.backups import Backups
-from tests.simulation.workloads.keys import ODD_JOBS, TTL_S, Customer, History
+from tests.simulation.workloads.keys import ODD_JOBS, TTL_S, History, WorkloadClient
 from tests.simulation.workloads.phantoms import Phantoms, faults_of
 from tests.simulation.workloads.points import PlanWithPoints, Points
-from tests.simulation.workloads.snapshot_reads import SNAPSHOT_KINDS, SnapshotCustomer
+from tests.simulation.workloads.snapshot_reads import SNAPSHOT_KINDS, SnapshotClient
 from tests.simulation.workloads.watches import Observer
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ POINT_S_MAX = 120.0
 """Limit for the last point, whose requests may have been lost."""
 SLOT_COUNT = 8
 ODD_JOBS_SHARE = 0.2
-"""Share of seeds with a customer for the rarer operations."""
+"""Share of seeds with a workload client for the rarer operations."""
 
 REST_S_MAX = 2.0
 """Limit from the last answer until nothing is left of attempts that a client gave up before."""
@@ -87,7 +87,7 @@ class World:
         self.universe = Universe()
         if logging:
             self.universe.log = []
-            self.universe.chronicler = Chronicle(self).look
+            self.universe.after_step = StateLog(self).look
         self.network = Network(
             self.universe,
             rng_of(seed, "network"),
@@ -109,12 +109,12 @@ class World:
         self.callers = [
             self.new_caller(n, plan.timeout_s, balanced=plan.balanced) for n in range(plan.callers)
         ]
-        self.customers: list[Customer] = []
+        self.workload_clients: list[WorkloadClient] = []
         self.observers = [
             Observer(self.new_caller(n, 5.0), SLOT_COUNT)  # not balanced: a watch needs primaries
             for n in range(100, 100 + plan.observers)
         ]
-        self.auditor = Auditor(self, SLOT_COUNT)
+        self.invariants = ClusterInvariants(self, SLOT_COUNT)
         self.chaos = Chaos(self)
         self.steps = Steps(self)
         self.bank = Bank()
@@ -151,18 +151,18 @@ class World:
         """Run from the founding to the verdict; return the trace.
 
         Raises:
-            Violation: a promise was broken.
+            Violation: an invariant was violated.
         """
         with ExitStack() as patches:
             patches.enter_context(turned(self.plan.knobs))
-            patches.enter_context(self.auditor.listening())
+            patches.enter_context(self.invariants.listening())
             patches.enter_context(ack_timeouts())
             work = self.plan.transactions
             patches.enter_context(self.steps.disturbed(work.step_fault_chance if work else 0.0))
             self._begin()
             first_round = -self.universe.now % self.plan.round_seconds
             self.universe.run(self.universe.now + first_round)
-            tasks = self._start_customers()
+            tasks = self._start_workload_clients()
             with self._taking_points():
                 with self._slowness.applied() if self._slowness else nullcontext():
                     self._suffer()
@@ -186,7 +186,7 @@ class World:
         for machine in self.machines:
             if not machine.joins:
                 machine.start()
-        if not self._settles(START_S, self.auditor.is_served):
+        if not self._settles(START_S, self.invariants.is_served):
             raise Violation("the cluster does not start")
         for observer in self.observers:
             observer.start()
@@ -202,33 +202,41 @@ class World:
             raise Violation(f"{what} does not end")
         task.result()
 
-    def _start_customers(self) -> list[asyncio.Task[None]]:
+    def _start_workload_clients(self) -> list[asyncio.Task[None]]:
         plan = self.plan
         tasks = [
-            self._start_customer(caller, number, plan.kinds)
+            self._start_workload_client(caller, number, plan.kinds)
             for caller in self.callers
-            for number in range(plan.customers)
+            for number in range(plan.workload_clients)
         ]
         if rng_of(self.seed, "odd jobs").random() < ODD_JOBS_SHARE:
-            tasks.append(self._start_customer(self.callers[0], plan.customers, ODD_JOBS))
+            tasks.append(
+                self._start_workload_client(self.callers[0], plan.workload_clients, ODD_JOBS)
+            )
         if plan.snapshot_reads:
-            caller, number = self.callers[-1], plan.customers + 1
-            tasks.append(self._start_customer(caller, number, SNAPSHOT_KINDS, SnapshotCustomer))
-        for number in range(plan.transactions.customers if plan.transactions else 0):
+            caller, number = self.callers[-1], plan.workload_clients + 1
+            tasks.append(
+                self._start_workload_client(caller, number, SNAPSHOT_KINDS, SnapshotClient)
+            )
+        for number in range(plan.transactions.workload_clients if plan.transactions else 0):
             caller = self.callers[number % len(self.callers)]
             rng = rng_of(self.seed, "transacting customer", number)
-            customer = TransactingCustomer(
+            workload_client = TransactingClient(
                 caller, self.history, 100 + number, plan, self.bank, self.phantoms, rng
             )
-            self.customers.append(customer)
-            tasks.append(caller.process.spawn(customer.run()))
+            self.workload_clients.append(workload_client)
+            tasks.append(caller.process.spawn(workload_client.run()))
         return tasks
 
-    def _start_customer(
-        self, caller: Caller, number: int, kinds: tuple[str, ...], make: type[Customer] = Customer
+    def _start_workload_client(
+        self,
+        caller: Caller,
+        number: int,
+        kinds: tuple[str, ...],
+        make: type[WorkloadClient] = WorkloadClient,
     ) -> asyncio.Task[None]:
         plan = self.plan
-        customer = make(
+        workload_client = make(
             caller,
             self.history,
             number,
@@ -239,8 +247,8 @@ class World:
             round_seconds=plan.round_seconds,
             rng=rng_of(self.seed, "customer", caller.host, number),
         )
-        self.customers.append(customer)
-        return caller.process.spawn(customer.run())
+        self.workload_clients.append(workload_client)
+        return caller.process.spawn(workload_client.run())
 
     @contextmanager
     def _taking_points(self) -> Iterator[None]:
@@ -274,7 +282,7 @@ class World:
 
     def _look(self) -> None:
         self._care()
-        self.auditor.look()
+        self.invariants.look()
         self.bank.check()
 
     def _demand_liveness(self) -> None:
@@ -288,7 +296,7 @@ class World:
         self._end_faults()
         self._healed_at = max(self._healed_at, *(m.disk.sync_ends_at for m in self.machines))
         if not self._settles(EQUAL_S_MAX, self._is_undamaged):
-            why = "; ".join(self.auditor.unequal())
+            why = "; ".join(self.invariants.unequal())
             raise Violation(f"not repaired {EQUAL_S_MAX:g} s after the last fault: {why}")
         self.liveness = Liveness(self, self.plan.liveness)
         for _ in self.liveness.run():
@@ -299,8 +307,8 @@ class World:
         self.chaos.resume_moves()
         return (
             self.universe.now >= self._healed_at
-            and self.auditor.is_served()
-            and self.auditor.may_lose_a_disk(copies_min=1)
+            and self.invariants.is_served()
+            and self.invariants.may_lose_a_disk(copies_min=1)
         )
 
     def start_later(self, machine: Machine, seconds: float) -> None:
@@ -344,7 +352,7 @@ class World:
 
     def _end_faults(self) -> None:
         self.universe.note("heal")
-        self.network.mend()
+        self.network.heal()
         self.chaos.settle()
         self.steps.settle()
         self._healed_at = self._last_fault_ends()
@@ -358,9 +366,9 @@ class World:
         """End all faults; everything must be in order within the limits."""
         universe = self.universe
         self._end_faults()
-        for customer in self.customers:
-            customer.stopping = True
-        if not self._settles(SERVING_S_MAX, self.auditor.is_served):
+        for workload_client in self.workload_clients:
+            workload_client.stopping = True
+        if not self._settles(SERVING_S_MAX, self.invariants.is_served):
             reasons = [node.board.not_ready_reason() for _, node in self.nodes()]
             raise Violation(f"not served {SERVING_S_MAX:g} s after the last fault: {reasons}")
         begin = self._healing_since()
@@ -372,19 +380,19 @@ class World:
         # A disk that hangs does not stop the service, but replicas are equal only when it
         # continues.
         self._healed_at = max(self._healed_at, *(m.disk.sync_ends_at for m in self.machines))
-        if not self._settles(EQUAL_S_MAX, self._is_mended):
-            why = "; ".join(self.auditor.unequal())
-            raise Violation(f"not mended {EQUAL_S_MAX:g} s after the last fault: {why}")
+        if not self._settles(EQUAL_S_MAX, self._is_repaired):
+            why = "; ".join(self.invariants.unequal())
+            raise Violation(f"not repaired {EQUAL_S_MAX:g} s after the last fault: {why}")
         self.equal_seconds = max(universe.now - self._healing_since(), 0.0)
-        self.auditor.look()
+        self.invariants.look()
 
     def demand_repair(self, seconds: float) -> None:
         """Start the stopped nodes; all replicas must be equal within this time from now."""
         self._healed_at = self.universe.now
-        if not self._settles(seconds, self._is_mended):
-            why = "; ".join(self.auditor.unequal())
+        if not self._settles(seconds, self._is_repaired):
+            why = "; ".join(self.invariants.unequal())
             raise Violation(f"not copied within {seconds + self.allowance_s:g} s: {why}")
-        self.auditor.look()
+        self.invariants.look()
 
     def _last_fault_ends(self) -> float:
         """Return the end of the last fault: now, or the end of the last sync on a slow disk.
@@ -392,13 +400,13 @@ class World:
         If all other disks are healthy, one slow disk is no excuse: the cluster could lose it.
         """
         ends = sorted(machine.disk.sync_ends_at for machine in self.machines)
-        if self.auditor.may_lose_a_disk(COPIES_MIN):
+        if self.invariants.may_lose_a_disk(COPIES_MIN):
             ends.pop()
         return max(self.universe.now, *ends)
 
-    def _is_mended(self) -> bool:
+    def _is_repaired(self) -> bool:
         self.chaos.resume_moves()
-        return self.auditor.is_served() and self.auditor.is_equal()
+        return self.invariants.is_served() and self.invariants.is_equal()
 
     def _healing_since(self) -> float:
         """Return the end of the last fault, including restarts of stopped nodes.
@@ -421,7 +429,7 @@ class World:
     def _look_back(self) -> None:
         """Read everything once more while nothing else happens."""
         universe = self.universe
-        last = self.customers[0]
+        last = self.workload_clients[0]
         table = self.callers[0].client._core.table
         running = [f"{machine.host}:{PORT}" for machine in self.machines if machine.running]
         if set(running).isdisjoint([*table.seeds, *table.addresses]):
@@ -440,9 +448,9 @@ class World:
             if universe.now > until:
                 raise Violation(f"watch: {unheard}")
             universe.run(universe.now + LOOK_S)
-        self.auditor.check_exactly_once()
+        self.invariants.check_exactly_once()
         until = universe.now + REST_S_MAX
-        while left := next(self.auditor.left_over(), ""):
+        while left := next(self.invariants.left_over(), ""):
             if universe.now > until:
                 raise Violation(f"{left} {REST_S_MAX:g} s after all was done")
             universe.run(universe.now + LOOK_S)
@@ -476,14 +484,14 @@ class World:
             lines = "\n".join(map(str, faults[0]))
             raise Violation(f"not linearizable:\n{lines}")
         self.bank.check()
-        # A touch gives a value a new version, and only the other customers use it.
+        # A touch gives a value a new version, and only the other clients use it.
         spanning = [each for each in self.history.events if each.key.startswith(KEY_PREFIX)]
         if twice := written_twice(spanning):
             raise Violation(f"written twice: {twice[0]}")
         false = invented(self.history.glimpses, self.history.events)
         if false:
             raise Violation(f"an eventual read found what nobody wrote: {false[0]}")
-        self.auditor.check_told(self.history.events)
+        self.invariants.check_told(self.history.events)
 
     def nodes(self) -> list[tuple[Machine, Any]]:
         """Return the running nodes that are part of the cluster."""

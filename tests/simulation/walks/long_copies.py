@@ -172,7 +172,7 @@ def walk_with_long_copies(seed: int) -> CopyingWorld:
     """Run one walk, and return it.
 
     Raises:
-        AssertionError: a promise was broken.
+        AssertionError: an invariant was violated.
     """
     rng = Random(f"{seed} long copies")
     sizes = [

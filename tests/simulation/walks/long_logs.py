@@ -35,11 +35,11 @@ from kvstore.cluster.replication.slot import Call
 from kvstore.cluster.replication.survivors import Rescue, held_copy
 from kvstore.cluster.scheduling import digest, key_logs
 from tests.simulation.runtime.process_loop import Violation
+from tests.simulation.walks.busy_walk import BusyWorld
 from tests.simulation.walks.moving import MovingWorld
 from tests.simulation.walks.random_walk import SLOT, SimNode, World
-from tests.simulation.walks.test_random_walk import BusyWorld
-from tests.simulation.walks.test_rot import RottingWorld
-from tests.simulation.walks.test_watch_walk import WatchedWorld
+from tests.simulation.walks.rot_walk import RottingWorld
+from tests.simulation.walks.watch_walk import WatchedWorld
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import Position
@@ -240,7 +240,7 @@ def walk_with_long_logs(seed: int) -> LongLogs:
     """Run one walk, and return it.
 
     Raises:
-        AssertionError: a promise was broken.
+        AssertionError: an invariant was violated.
     """
     rng = Random(f"{seed} long logs")
     kind = rng.choice(WALKS)

@@ -41,7 +41,7 @@ from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.recovery import stored_slots
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
-from tests.simulation.checkers.replica_invariants import Life, Witness, check_log
+from tests.simulation.checkers.replica_invariants import Life, ReplicaInvariants, check_log
 from tests.simulation.runtime.process_loop import Violation
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class SimNode:
     def end_tick(self) -> None:
         out = self.table.take_outputs()
         self.show()
-        self.world.witness.hear(self.life, out.send)
+        self.world.invariants.hear(self.life, out.send)
         for peer, messages in out.send.items():
             for message in messages:
                 self.world.send(self.me, peer, message)
@@ -130,7 +130,7 @@ class SimNode:
         self.engine.sync()
         unsynced, self.unsynced = self.unsynced, []
         for after in unsynced:
-            self.world.witness.hear(self.life, after)
+            self.world.invariants.hear(self.life, after)
             for node, messages in after.items():
                 for message in messages:
                     if node == self.me:
@@ -145,7 +145,7 @@ class SimNode:
     def show(self) -> None:
         slot = self.table.slots[SLOT]
         if slot is not None:
-            self.world.witness.look(self.life, slot)
+            self.world.invariants.look(self.life, slot)
 
     def crash(self) -> None:
         unsynced = self.engine.written - self.engine.synced
@@ -197,7 +197,7 @@ class World:
         self.crash_rate = self.rng.choice([0, 0.01, 0.03])
         self.cut_rate = self.rng.choice([0, 0.01, 0.02])
         self.trace = hashlib.blake2b(digest_size=8)
-        self.witness = Witness(sees_all=True)
+        self.invariants = ReplicaInvariants(sees_all=True)
         self.contents: dict[Any, tuple[int, Any]] = {}
         self.struck: int | None = None
         """A node that is about to crash: it is just being sent content for its position."""
@@ -287,7 +287,7 @@ class World:
     def answer(self, ticket: Any, result: Result) -> None:
         op: Op
         op, number, retry = ticket
-        self.witness.tell(SLOT, _version_of(result))
+        self.invariants.tell(SLOT, _version_of(result))
         if op.done or op.number != number or self.calls[op.client] is not op:
             return
         if isinstance(result, Stale):
@@ -453,10 +453,10 @@ class World:
             node.show()
             slot = node.table.slots[SLOT]
             if slot is None or not slot.holds_state:
-                if self.witness.is_member(node.me, SLOT):
+                if self.invariants.is_member(node.me, SLOT):
                     raise Violation(f"{node.me} is a member, and holds nothing")
                 continue
-            if slot.is_emptied:  # R11: the witness checks its position and its promise
+            if slot.is_emptied:  # R11: `invariants` checks its position and its promise
                 continue
             mine = self.content(node)
             other = self.contents.setdefault(slot.position, (node.me, mine))
@@ -485,7 +485,7 @@ class World:
             if not linearizable(ops):
                 lines = "\n".join(f"{o.began}-{o.ended} {o.operation} {o.result}" for o in ops)
                 raise Violation(f"{key!r} is not linearizable:\n{lines}")
-        self.witness.judge()
+        self.invariants.judge()
 
 
 def _version_of(result: Result) -> bytes:

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.simulation.planted import other_layers as around
+from tests.simulation.planted import other_layers
 from tests.simulation.planted import replication as planted
 from tests.simulation.seeds import chunks
 from tests.simulation.walks.walk_selection import walk
 
 if TYPE_CHECKING:
-    from tests.simulation.planted.replication import Plant
+    from tests.simulation.planted.registry import Plant
 
 PLANTED_SEEDS_MAX = 100
 
@@ -27,12 +27,12 @@ NOTICED: list[Plant] = [
     pytest.param(planted.lead_with_stale_state, marks=pytest.mark.long),
     planted.establish_any_position,
     pytest.param(planted.copy_forgets_the_promise, marks=pytest.mark.long),
-    around.drop_without_stub,
+    other_layers.drop_without_stub,
 ]
 
 
 @pytest.mark.parametrize("seeds", chunks(60, size=4, quick=4))
-def test_every_promise_is_kept(seeds):
+def test_invariants_hold(seeds):
     _walk(seeds)
 
 

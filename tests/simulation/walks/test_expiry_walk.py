@@ -19,7 +19,7 @@ from kvstore.storage.tick_store import TickStore
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.seeds import chunks
 from tests.simulation.walks import random_walk
-from tests.simulation.walks.test_random_walk import BusyWorld
+from tests.simulation.walks.busy_walk import BusyWorld
 
 if TYPE_CHECKING:
     import msgspec

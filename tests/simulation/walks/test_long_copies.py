@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.simulation.planted.copies import OF_COPIES
+from tests.simulation.planted import copies as planted_copies
+from tests.simulation.planted.registry import searchable_in
 from tests.simulation.seeds import chunks
 from tests.simulation.walks.long_copies import walk_with_long_copies
 
@@ -15,14 +16,14 @@ def walk(seeds):
 
 
 @pytest.mark.parametrize("seeds", chunks(100, size=10, quick=0))
-def test_every_promise_is_kept(seeds):
+def test_invariants_hold(seeds):
     walk(seeds)
 
 
 @pytest.mark.long
 @pytest.mark.longest
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("plant", OF_COPIES)
+@pytest.mark.parametrize("plant", searchable_in(planted_copies).values())
 def test_a_planted_bug_is_noticed(plant, monkeypatch):
     plant(monkeypatch)
     with pytest.raises(AssertionError):

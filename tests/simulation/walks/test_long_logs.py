@@ -15,7 +15,7 @@ def walk(seeds):
 
 
 @pytest.mark.parametrize("seeds", chunks(30, size=10, quick=0))
-def test_every_promise_is_kept(seeds):
+def test_invariants_hold(seeds):
     walk(seeds)
 
 

@@ -16,11 +16,11 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seeds", chunks(60, size=10, quick=20))
-def test_moving_walks_keep_every_promise(seeds):
+def test_moving_walks_keep_the_invariants(seeds):
     _walk(seeds)
 
 
-def test_copies_of_many_pages_keep_every_promise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_of_many_pages_keep_the_invariants(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 1)
     _walk(range(1_000, 1_010))
 

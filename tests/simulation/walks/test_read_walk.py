@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvstore.cluster.replication.reads import Reads
+from tests.simulation.planted import reads as planted_reads
 from tests.simulation.planted import replication as planted
-from tests.simulation.planted.reads import OF_READS
+from tests.simulation.planted.registry import searchable_in
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.walks.read_walk import ReadWalk
 
@@ -43,7 +44,7 @@ def test_a_primary_that_asks_nobody_is_noticed(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("plant", OF_READS)
+@pytest.mark.parametrize("plant", searchable_in(planted_reads).values())
 def test_a_get_that_shows_an_uncommitted_write_is_noticed(plant, monkeypatch):
     plant(monkeypatch)
     with pytest.raises(Violation, match="was read"):

@@ -7,11 +7,11 @@ from random import Random
 from unittest.mock import patch
 
 from kvstore.cluster.replication import key_log, transfer
+from tests.simulation.walks.busy_walk import BusyWorld
 from tests.simulation.walks.moving import MovingWorld
 from tests.simulation.walks.read_walk import ReadWalk
-from tests.simulation.walks.test_random_walk import BusyWorld
-from tests.simulation.walks.test_rot import RottingWorld
-from tests.simulation.walks.test_watch_walk import WatchedWorld
+from tests.simulation.walks.rot_walk import RottingWorld
+from tests.simulation.walks.watch_walk import WatchedWorld
 
 WALKS = (BusyWorld, BusyWorld, MovingWorld, MovingWorld, WatchedWorld, RottingWorld)
 
@@ -23,7 +23,7 @@ def walk(seed: int) -> None:
     """Run one walk.
 
     Raises:
-        AssertionError: a promise was broken.
+        AssertionError: an invariant was violated.
     """
     rng = Random(f"{seed} walk")
     kind = rng.choice(WALKS)

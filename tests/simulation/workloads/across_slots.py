@@ -20,7 +20,7 @@ from kvstore.errors import OutcomeUnknown, VersionConflict
 from tests.simulation.checkers.linearizability import Batch, Conflicted, Delete, Event, Get, Put
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.workloads.bank import TOTAL, Teller, accounts_of, faults_of
-from tests.simulation.workloads.keys import EPOCH_S, REFUSALS, TTL_S, Customer
+from tests.simulation.workloads.keys import EPOCH_S, REFUSALS, TTL_S, WorkloadClient
 from tests.simulation.workloads.phantoms import WORKLOADS, Phantoms, Worker
 
 if TYPE_CHECKING:
@@ -73,8 +73,8 @@ class Bank:
             raise Violation(self.faults[0])
 
 
-class TransactingCustomer(Customer):
-    """A customer whose keys have no tag, and who changes several of them at once."""
+class TransactingClient(WorkloadClient):
+    """A workload client whose keys have no tag, and who changes several of them at once."""
 
     def __init__(
         self,

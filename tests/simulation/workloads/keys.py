@@ -1,9 +1,9 @@
 """The work of simulated clients, and the history that they record.
 
-A customer is a task that uses the production client. It works in bursts with rests between them. It
-chooses operations of all kinds on a few keys, records when each began and how it ended, and
-sometimes settles an unknown outcome by repeating the operation under its id. It records what the
-library promised: a result, "nothing was written" (refused), or nothing (open).
+A workload client is a task that uses the production client. It works in bursts with rests between
+them. It chooses operations of all kinds on a few keys, records when each began and how it ended,
+and sometimes settles an unknown outcome by repeating the operation under its id. It records what
+the library promised: a result, "nothing was written" (refused), or nothing (open).
 
 A scan is recorded as a read of every key that it could have returned, with or without a value.
 """
@@ -54,9 +54,9 @@ REFUSALS = (Unavailable, DeadlineExceeded, Overloaded)
 TTL_S = 0.4
 REST_LOOK_S = 1.0
 JITTER_S = 0.3
-"""Customers begin a round together, within this time."""
+"""Workload clients begin a round together, within this time."""
 ODD_JOBS = ("put", "get", "glance", "update", "mixed", "remove")
-"""Kinds of operations of an additional customer in some seeds."""
+"""Kinds of operations of an additional workload client in some seeds."""
 
 EPOCH_S = 1.5
 """Keys are renamed after this time. The search for an order is exponential in the worst case, and a
@@ -113,18 +113,18 @@ class History:
         self.glimpses.append(Glimpse(next(self._order), key, value))
 
 
-class Customer:
+class WorkloadClient:
     """One task that uses a client.
 
     Args:
         caller: The client.
         history: Receives the record.
-        number: Its number among the customers of this client.
+        number: Its number among the workload clients that share the production client.
         keys: The keys that it uses; those of a batch share a slot.
         pause_seconds: Average time between two operations.
         kinds: Names of operations; one that appears twice is chosen twice as often.
         burst: Average number of operations before a rest.
-        round_seconds: All customers rest until the next multiple of this time; 0: never.
+        round_seconds: All workload clients rest until the next multiple of this time; 0: never.
         rng: The source of its randomness; the caller's if None.
     """
 

@@ -1,4 +1,4 @@
-"""A customer whose snapshot reads (R39) race with its own atomic batches.
+"""A workload client whose snapshot reads (R39) race with its own atomic batches.
 
 The history has the results of one moment as a single operation, so a torn read is not linearizable.
 """
@@ -14,15 +14,15 @@ from kvstore.client.outcomes import value_of
 from kvstore.cluster.replication.reads import READ_FIRST
 from tests.simulation.checkers.linearizability import Batch, Delete, Get, Put
 from tests.simulation.runtime.process_loop import Violation
-from tests.simulation.workloads.keys import REFUSALS, Customer
+from tests.simulation.workloads.keys import REFUSALS, WorkloadClient
 
 SNAPSHOT_KINDS = ("snapshot read",)
 KEYS = READ_FIRST + 2
 """A node reads fewer keys in one step anyway."""
 
 
-class SnapshotCustomer(Customer):
-    """A `Customer` that also knows `SNAPSHOT_KINDS`."""
+class SnapshotClient(WorkloadClient):
+    """A `WorkloadClient` that also knows `SNAPSHOT_KINDS`."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

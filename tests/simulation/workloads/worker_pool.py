@@ -18,7 +18,7 @@ WORKERS = 5
 CHAOS_S = 20.0
 
 
-class Office:
+class WorkerPool:
     """Processes that all run the same work, in a cluster of three nodes."""
 
     def __init__(self, seed: int, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
@@ -26,15 +26,15 @@ class Office:
         self.rng = random.Random(seed)
         self.cluster = CalmCluster(slot_count=16)
         self.work = work
-        self.hired = 0
+        self.added = 0
         self.workers: list[Caller] = []
         self.tasks: list[tuple[Caller, asyncio.Task[None]]] = []
         for _ in range(WORKERS):
-            self.hire()
+            self.add()
 
-    def hire(self) -> None:
-        self.hired += 1
-        worker = self.cluster.another_caller(10 + self.hired)
+    def add(self) -> None:
+        self.added += 1
+        worker = self.cluster.another_caller(10 + self.added)
         self.workers.append(worker)
         self.tasks.append((worker, worker.process.spawn(self.work(worker.client))))
 
@@ -50,7 +50,7 @@ class Office:
                     self.workers.remove(worker)
                     worker.process.kill()
                     network.host_died(worker.process, silently=self.rng.random() < 0.5)
-                    self.hire()
+                    self.add()
                 case "freeze":
                     worker.process.pause()
                     universe.at(universe.now + self.rng.uniform(0, 8), worker.process.resume)
@@ -62,16 +62,16 @@ class Office:
                     node.crash(silently=self.rng.random() < 0.5)
                     universe.at(universe.now + self.rng.uniform(0, 3), node.start)
         self.cluster.pass_time(10)
-        network.mend()
+        network.heal()
 
     def cut(self, host: str) -> None:
         universe, network = self.cluster.universe, self.cluster.caller.process.network
         others = [each.host for each in (*self.cluster.machines, *self.workers)]
         network.cut([pair for other in others for pair in ((host, other), (other, host))])
-        universe.at(universe.now + self.rng.uniform(0, 6), network.mend)
+        universe.at(universe.now + self.rng.uniform(0, 6), network.heal)
 
     def close(self) -> None:
-        """Let all workers go home; raise what went wrong with one."""
+        """Stop all workers; raise what went wrong with one."""
         for worker, task in self.tasks:
             if task.done():
                 task.result()

@@ -70,7 +70,7 @@ def snapshots_seen(seed):
                 network.cut([p for o in others for p in ((o, machine.host), (machine.host, o))])
 
         def heal(machine):
-            network.mend()
+            network.heal()
             if not machine.running:
                 machine.start()
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 KEYS = {f"k{number}": number for number in range(60)}
 
 
-class Site(CalmCluster):
+class FirewallHarness(CalmCluster):
     """Three founders, and the new node n4, to which the hosts in `kept_out` cannot connect."""
 
     def __init__(self, *kept_out: str) -> None:
@@ -55,78 +55,78 @@ class Site(CalmCluster):
 
 
 def test_a_node_gets_no_copy_until_its_port_is_open() -> None:
-    site = Site("n2", "n3")
-    n1, n2, n3, n4 = site.machines
+    harness = FirewallHarness("n2", "n3")
+    n1, n2, n3, n4 = harness.machines
     for asked in [n1, n2] * 8:  # gossip suspects n4 now and then, which must not hide the cause
-        site.pass_time(2)
-        (problem,) = site.status(asked).diagnosis
+        harness.pass_time(2)
+        (problem,) = harness.status(asked).diagnosis
         assert problem.cause == "n2 and n3 cannot connect to n4"
         assert f"n4:{PORT}" in problem.remedy
     n3.crash(silently=False)
-    site.pass_time(5)
-    site.call(site.caller.client.put_many(KEYS))
-    assert "The other nodes serve all keys" in site.status(n1).problems[0]
-    assert not site.held(n4)
+    harness.pass_time(5)
+    harness.call(harness.caller.client.put_many(KEYS))
+    assert "The other nodes serve all keys" in harness.status(n1).problems[0]
+    assert not harness.held(n4)
 
-    site.network.mend()
-    site.pass_time(10)
-    assert site.held(n4) == site.wanted(n4), "the dead member blocks nothing"
+    harness.network.heal()
+    harness.pass_time(10)
+    assert harness.held(n4) == harness.wanted(n4), "the dead member blocks nothing"
 
 
 def test_status_names_a_port_that_is_closed_to_all_nodes() -> None:
-    site = Site("n1", "n2", "n3")
-    (problem,) = site.status(site.machines[0]).diagnosis
+    harness = FirewallHarness("n1", "n2", "n3")
+    (problem,) = harness.status(harness.machines[0]).diagnosis
     assert f"n4:{PORT}" in problem.remedy
 
 
 def test_a_restarted_primary_does_not_move_slots_before_it_has_the_reports() -> None:
-    site = Site("n2", "n3")
-    site.machines[0].crash(silently=False)
-    site.machines[0].start()
-    site.pass_time(10)
-    assert site.machines[0].node.table.led()
-    assert not site.held(site.new)
+    harness = FirewallHarness("n2", "n3")
+    harness.machines[0].crash(silently=False)
+    harness.machines[0].start()
+    harness.pass_time(10)
+    assert harness.machines[0].node.table.led()
+    assert not harness.held(harness.new)
 
 
 def test_a_primary_moves_no_slot_while_both_other_members_stall() -> None:
-    site = Site("n2", "n3")
-    _, n2, n3, n4 = site.machines
+    harness = FirewallHarness("n2", "n3")
+    _, n2, n3, n4 = harness.machines
     for machine in (n2, n3):
         machine.process.pause()
-    site.pass_time(5)
+    harness.pass_time(5)
     for machine in (n2, n3):
         machine.process.resume()
-    site.pass_time(10)
-    assert not site.held(n4)
+    harness.pass_time(10)
+    assert not harness.held(n4)
 
-    site.network.mend()
-    site.pass_time(15)
-    assert site.held(n4) == site.wanted(n4)
+    harness.network.heal()
+    harness.pass_time(15)
+    assert harness.held(n4) == harness.wanted(n4)
 
 
 def test_a_node_that_leaves_the_cluster_blocks_no_move() -> None:
-    site = Site("n3")
-    n1, _, _, n4 = site.machines
-    assert not site.held(n4)
-    site.run_on(n1, n1.node.operator.change(Leave("n3"), 10_000))
-    site.pass_time(10)
-    assert {number for number, _ in n1.node.table.led()} <= site.held(n4)
+    harness = FirewallHarness("n3")
+    n1, _, _, n4 = harness.machines
+    assert not harness.held(n4)
+    harness.run_on(n1, n1.node.operator.change(Leave("n3"), 10_000))
+    harness.pass_time(10)
+    assert {number for number, _ in n1.node.table.led()} <= harness.held(n4)
 
 
 def test_status_counts_the_keys_that_copies_behind_a_closed_port_cannot_serve() -> None:
     with pytest.MonkeyPatch.context() as patch:  # as release 0.6 does
         patch.setattr(Connectivity, "allows_move", lambda *_: True)
-        site = Site("n2", "n3")
-    n1, n2, n3, n4 = site.machines
-    held = site.held(n4)
+        harness = FirewallHarness("n2", "n3")
+    n1, n2, n3, n4 = harness.machines
+    held = harness.held(n4)
     n3.crash(silently=False)
-    site.pass_time(10)
-    stopped = held - site.held(n1)
+    harness.pass_time(10)
+    stopped = held - harness.held(n1)
     assert stopped
     for asked in (n1, n2):
-        report = site.status(asked)
+        report = harness.status(asked)
         assert (report.level, report.slots.stopped) == ("problem", len(stopped))
         assert all("of the keys cannot be used" in problem for problem in report.problems)
         assert f"n4:{PORT}" in report.problems[1]
         assert "accept-loss" not in report.problems[0]
-    assert site.held(n4) == held
+    assert harness.held(n4) == held

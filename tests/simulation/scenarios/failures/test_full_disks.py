@@ -11,7 +11,7 @@ from kvstore.errors import KVError, Overloaded
 from kvstore.recipes import NotAcquired
 from kvstore.recipes.aio.queue import AsyncQueue
 from tests.simulation.runtime.disk import RESERVE_BYTES
-from tests.simulation.scenarios.failures.test_long_outage import SLOTS, Site
+from tests.simulation.scenarios.failures.test_long_outage import SLOTS, OutageHarness
 
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient
@@ -32,9 +32,9 @@ async def fill(db: AsyncClient, writer: int, written: dict[str, int]) -> KVError
         number += 1
 
 
-def is_put_on_its_way(site: Site) -> bool:
+def is_put_on_its_way(harness: OutageHarness) -> bool:
     """Whether a primary has sent a put that no other member has received yet."""
-    tables = [machine.node.table for machine in site.machines if machine.node is not None]
+    tables = [machine.node.table for machine in harness.machines if machine.node is not None]
     for number in range(SLOTS):
         held = (table.slots[number] for table in tables)
         *_, second, first = sorted(slot.sequence for slot in held if slot is not None)
@@ -45,35 +45,35 @@ def is_put_on_its_way(site: Site) -> bool:
 
 @pytest.mark.long
 def test_reads_and_deletes_go_on_when_all_disks_fill_up_under_load() -> None:
-    site = Site(3)
-    db, written = site.caller.client, {f"early-{n}": n for n in range(WRITERS)}
-    site.call(db.put_many(written))
-    writers = [site.caller.process.spawn(fill(db, n, written)) for n in range(WRITERS)]
-    site.universe.run(site.universe.now + 0.05)
-    assert site.universe.run(site.universe.now + 1, lambda: is_put_on_its_way(site))
-    for machine in site.machines:
+    harness = OutageHarness(3)
+    db, written = harness.caller.client, {f"early-{n}": n for n in range(WRITERS)}
+    harness.call(db.put_many(written))
+    writers = [harness.caller.process.spawn(fill(db, n, written)) for n in range(WRITERS)]
+    harness.universe.run(harness.universe.now + 0.05)
+    assert harness.universe.run(harness.universe.now + 1, lambda: is_put_on_its_way(harness))
+    for machine in harness.machines:
         assert machine.node is not None
         machine.disk.free_bytes = RESERVE_BYTES - 1
         machine.node.table.set_full(full=True, spare_bytes=1)  # all check at the same moment
-    site.until(lambda: all(writer.done() for writer in writers), 15)
+    harness.until(lambda: all(writer.done() for writer in writers), 15)
     assert {type(writer.result()) for writer in writers} == {Overloaded}, "and none is left open"
     assert len(written) > 2 * WRITERS
-    assert site.call(db.get_many(list(written))) == written
+    assert harness.call(db.get_many(list(written))) == written
     for key in list(written)[-WRITERS:]:
-        assert site.call(db.delete(key))
+        assert harness.call(db.delete(key))
 
 
 @pytest.mark.long
 def test_workers_drain_a_queue_on_full_disks(monkeypatch):
-    site = Site(3)
-    clock = SimpleNamespace(monotonic=lambda: site.universe.now)
+    harness = OutageHarness(3)
+    clock = SimpleNamespace(monotonic=lambda: harness.universe.now)
     monkeypatch.setattr("kvstore.recipes.clock.time", clock)
-    queue = AsyncQueue(site.caller.client, "backlog", attempts=2, pause=0.1)
+    queue = AsyncQueue(harness.caller.client, "backlog", attempts=2, pause=0.1)
     for number in range(5):
-        site.call(queue.put(number))
-    for machine in site.machines:
+        harness.call(queue.put(number))
+    for machine in harness.machines:
         machine.disk.free_bytes = RESERVE_BYTES - 1
-    site.until(lambda: all(len(each.node.table.disks.full) == 4 for each in site.machines), 5)
+    harness.until(lambda: all(len(each.node.table.disks.full) == 4 for each in harness.machines), 5)
     done = []
 
     async def work():
@@ -90,9 +90,9 @@ def test_workers_drain_a_queue_on_full_disks(monkeypatch):
         return [job.value async for job in queue.failed()]
 
     with pytest.raises(Overloaded):
-        site.call(queue.put(5))
+        harness.call(queue.put(5))
     with pytest.raises(NotAcquired):
-        site.call(work())
+        harness.call(work())
     assert done == [0, 2, 3, 4]
-    assert site.call(dead_letters()) == [1]
-    assert site.call(queue.waiting()) == 0
+    assert harness.call(dead_letters()) == [1]
+    assert harness.call(queue.waiting()) == 0

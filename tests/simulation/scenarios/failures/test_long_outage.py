@@ -22,7 +22,7 @@ NODES = 4
 AWAY_AFTER_S = 20.0
 
 
-class Site:
+class OutageHarness:
     """Four machines and a client, in virtual time."""
 
     def __init__(self, seed: int) -> None:
@@ -81,30 +81,30 @@ class Site:
 
 @pytest.mark.long
 def test_a_node_that_stays_dead_is_replaced_and_comes_back_as_a_member() -> None:
-    site = Site(5)
-    site.set_away_after(AWAY_AFTER_S)
-    db, lost = site.caller.client, site.machines[1]
+    harness = OutageHarness(5)
+    harness.set_away_after(AWAY_AFTER_S)
+    db, lost = harness.caller.client, harness.machines[1]
     written = {f"k{n}": n for n in range(50)}
-    site.call(db.put_many(written))
+    harness.call(db.put_many(written))
     lost.crash(silently=False)
-    site.universe.run(site.universe.now + 0.9 * AWAY_AFTER_S)
-    assert site.knows(lost, ACTIVE)
-    assert min(site.held()) == 2, "its slots wait for it"
-    site.until(lambda: site.knows(lost, AWAY), AWAY_AFTER_S)
-    site.until(site.is_settled, 30)
-    epochs = {m.node.topology.epoch for m in site.machines if m.node}
+    harness.universe.run(harness.universe.now + 0.9 * AWAY_AFTER_S)
+    assert harness.knows(lost, ACTIVE)
+    assert min(harness.held()) == 2, "its slots wait for it"
+    harness.until(lambda: harness.knows(lost, AWAY), AWAY_AFTER_S)
+    harness.until(harness.is_settled, 30)
+    epochs = {m.node.topology.epoch for m in harness.machines if m.node}
     assert epochs == {3}, "one epoch, however many nodes keep the time"
-    site.machines[0].crash(silently=False)
-    assert site.call(db.get_many(list(written))) == written
+    harness.machines[0].crash(silently=False)
+    assert harness.call(db.get_many(list(written))) == written
     written |= {f"k{n}": -n for n in range(25)}
-    site.call(db.put_many(written))
-    site.machines[0].start()
+    harness.call(db.put_many(written))
+    harness.machines[0].start()
 
     lost.start()
-    site.until(lambda: site.knows(lost, ACTIVE), 30)
-    site.until(site.is_settled, 30)
+    harness.until(lambda: harness.knows(lost, ACTIVE), 30)
+    harness.until(harness.is_settled, 30)
     assert lost.node is not None
     assert any(slot is not None and slot.holds_state for slot in lost.node.table.slots)
-    assert site.call(db.get_many(list(written))) == written
-    site.universe.run(site.universe.now + 1.5 * AWAY_AFTER_S)
-    assert site.knows(lost, ACTIVE), "it stays"
+    assert harness.call(db.get_many(list(written))) == written
+    harness.universe.run(harness.universe.now + 1.5 * AWAY_AFTER_S)
+    assert harness.knows(lost, ACTIVE), "it stays"

@@ -28,7 +28,7 @@ SLOTS = 16
 KEYS = [f"k{n}" for n in range(24)]
 
 
-class Site:
+class NodeLossHarness:
     """Machines, and a writer for each key that counts up."""
 
     def __init__(self, seed: int, nodes: int) -> None:
@@ -102,58 +102,58 @@ class Site:
 
 def lose_two(seed: int) -> bool:
     """Run one seed; return whether it has lost an acknowledged write."""
-    site = Site(seed, nodes=3 + seed % 4)
-    rng = site.rng
-    *lost, third = rng.sample(site.machines, 3)
-    site.pass_time(1)
+    harness = NodeLossHarness(seed, nodes=3 + seed % 4)
+    rng = harness.rng
+    *lost, third = rng.sample(harness.machines, 3)
+    harness.pass_time(1)
     if rng.random() < 0.5:
-        site.change(third, Weigh(rng.choice(site.machines).host, 3.0))
-        site.pass_time(rng.uniform(0, 0.1))
+        harness.change(third, Weigh(rng.choice(harness.machines).host, 3.0))
+        harness.pass_time(rng.uniform(0, 0.1))
     if lags := rng.random() < 0.5:
         third.crash(silently=False)
-        site.pass_time(3)
+        harness.pass_time(3)
     for machine in lost:
         machine.crash(silently=rng.random() < 0.5)
     if lags:
         third.start()
-    site.pass_time(6)
-    assert not site.went_back
+    harness.pass_time(6)
+    assert not harness.went_back
 
     def power_cut() -> None:
         third.crash(silently=False)
         third.start()
 
     if rng.random() < 0.5:
-        site.universe.at(site.universe.now + rng.uniform(0.01, 0.08), power_cut)
-    served = {s for m in site.running() for s in range(SLOTS) if has_quorum(m, s)}
+        harness.universe.at(harness.universe.now + rng.uniform(0.01, 0.08), power_cut)
+    served = {s for m in harness.running() for s in range(SLOTS) if has_quorum(m, s)}
     for _ in range(5):
         with suppress(Unavailable, BadRequest):  # it says so, and the operator runs it again
-            loss = site.call(site.accept_loss(*lost))
+            loss = harness.call(harness.accept_loss(*lost))
             assert served.isdisjoint(order.slot for order in loss.rescues)
-        site.pass_time(4)
-    assert site.call(site.accept_loss(*lost)).rescues == []
-    went_back = set(site.went_back)
+        harness.pass_time(4)
+    assert harness.call(harness.accept_loss(*lost)).rescues == []
+    went_back = set(harness.went_back)
     assert served.isdisjoint(slot_of(key.encode(), SLOTS) for key in went_back)
 
-    site.went_back.clear()
+    harness.went_back.clear()
     for machine in lost:
         machine.start()
-    site.pass_time(3)
+    harness.pass_time(3)
     for machine in lost:
         assert machine.process is None, "it has refused to take part"
         machine.new_disk()
         machine.replaces = machine.host
         machine.start()
-    site.until(site.is_whole)
-    site.is_writing = False
-    site.call(asyncio.wait(site.writers))
-    for writer in site.writers:
+    harness.until(harness.is_whole)
+    harness.is_writing = False
+    harness.call(asyncio.wait(harness.writers))
+    for writer in harness.writers:
         writer.result()
     third.crash(silently=False)
-    site.pass_time(3)
-    found = site.call(site.db.get_many(KEYS))
-    assert not site.went_back
-    assert all(found[key] >= site.acknowledged[key] > 0 for key in KEYS)
+    harness.pass_time(3)
+    found = harness.call(harness.db.get_many(KEYS))
+    assert not harness.went_back
+    assert all(found[key] >= harness.acknowledged[key] > 0 for key in KEYS)
     return bool(went_back)
 
 
@@ -169,81 +169,81 @@ def test_only_rescued_slots_lose_writes_and_none_after_the_rescue() -> None:
 
 
 def test_a_running_node_is_not_given_up_and_a_silent_one_not_overlooked() -> None:
-    site = Site(1, nodes=3)
-    site.is_writing = False
-    _, n2, n3 = site.machines
+    harness = NodeLossHarness(1, nodes=3)
+    harness.is_writing = False
+    _, n2, n3 = harness.machines
     n2.crash(silently=False)
-    site.pass_time(3)
+    harness.pass_time(3)
     with pytest.raises(BadRequest, match="still reaches n3"):
-        site.call(site.accept_loss(n2, n3))
+        harness.call(harness.accept_loss(n2, n3))
     n3.crash(silently=False)
     with pytest.raises(Unavailable, match="no answer from n3"):
-        site.call(site.accept_loss(n2))
+        harness.call(harness.accept_loss(n2))
 
 
 def test_the_topology_does_not_go_back_with_the_system_slot() -> None:
-    site = Site(1, nodes=3)
-    site.is_writing = False
-    n1, *lost = site.machines
+    harness = NodeLossHarness(1, nodes=3)
+    harness.is_writing = False
+    n1, *lost = harness.machines
     n1.crash(silently=False)
-    site.pass_time(3)
-    newer = site.change(lost[0], AwayAfter(77))
+    harness.pass_time(3)
+    newer = harness.change(lost[0], AwayAfter(77))
     for machine in lost:
         machine.crash(silently=False)
     n1.start()
-    site.pass_time(5)
+    harness.pass_time(5)
     n1.process.run_within(lambda: n1.node.membership.adopt(newer))  # as if by gossip
-    site.call(site.accept_loss(*lost))
-    changed = site.change(n1, Weigh("n1", 2.0))
+    harness.call(harness.accept_loss(*lost))
+    changed = harness.change(n1, Weigh("n1", 2.0))
     assert (changed.epoch, changed.away_after_s) == (newer.epoch + 1, 77)
 
 
-def with_stopped_slots() -> tuple[Site, list[Machine], set[int]]:
+def with_stopped_slots() -> tuple[NodeLossHarness, list[Machine], set[int]]:
     """Return a quiet cluster, its two dead nodes, and the slots that wait for them."""
-    site = Site(2, nodes=5)
-    site.is_writing = False
-    site.call(asyncio.wait(site.writers))
-    down = site.machines[:2]
+    harness = NodeLossHarness(2, nodes=5)
+    harness.is_writing = False
+    harness.call(asyncio.wait(harness.writers))
+    down = harness.machines[:2]
     for machine in down:
         machine.crash(silently=False)
-    site.pass_time(5)
-    stopped = {s for s in range(SLOTS) if not any(has_quorum(m, s) for m in site.running())}
+    harness.pass_time(5)
+    stopped = {s for s in range(SLOTS) if not any(has_quorum(m, s) for m in harness.running())}
     assert 1 < len(stopped) < SLOTS
-    return site, down, stopped
+    return harness, down, stopped
 
 
 @pytest.mark.long
 def test_a_scan_names_the_stopped_slots_and_gives_the_rest_if_asked() -> None:
-    site, _, stopped = with_stopped_slots()
+    harness, _, stopped = with_stopped_slots()
     found = []
 
     async def scan(**options) -> None:
         found.clear()
-        async for key, _ in site.db.scan("k", **options):
+        async for key, _ in harness.db.scan("k", **options):
             found.append(key)
 
     with pytest.raises(SlotsMissing, match=f"in slot {min(stopped)}:"):
-        site.call(scan())
+        harness.call(scan())
     with pytest.raises(SlotsMissing, match="the others were returned") as missing:
-        site.call(scan(skip_stopped=True))
+        harness.call(scan(skip_stopped=True))
     assert missing.value.slots == stopped
     assert sorted(found) == sorted(k for k in KEYS if slot_of(k.encode(), SLOTS) not in stopped)
     reachable = sorted(found)
     with pytest.raises(SlotsMissing) as missing:
-        site.call(scan(ordered=True))
+        harness.call(scan(ordered=True))
     assert (found, missing.value.slots <= stopped) == ([], True)
     with pytest.raises(SlotsMissing) as missing:
-        site.call(scan(ordered=True, skip_stopped=True))
+        harness.call(scan(ordered=True, skip_stopped=True))
     assert (found, missing.value.slots) == (reachable, stopped)
 
 
 @pytest.mark.parametrize("are_lost", [False, True])
 @pytest.mark.long
 def test_a_watch_begins_without_stopped_slots_and_misses_nothing_of_them(are_lost: bool) -> None:
-    site, down, stopped = with_stopped_slots()
+    harness, down, stopped = with_stopped_slots()
 
     async def begin(**options):
-        return await site.db.watch("k", **options).__aenter__()
+        return await harness.db.watch("k", **options).__aenter__()
 
     async def hear_all() -> None:
         unheard = set(KEYS)
@@ -252,57 +252,57 @@ def test_a_watch_begins_without_stopped_slots_and_misses_nothing_of_them(are_los
             unheard -= {event.key} if event.value == "new" else set()
 
     with pytest.raises(SlotsMissing) as missing:
-        site.call(begin())
-    watch = site.call(begin(skip_stopped=True))
+        harness.call(begin())
+    watch = harness.call(begin(skip_stopped=True))
     assert watch.missing_slots == missing.value.slots == stopped
     assert watch.token
     if are_lost:
-        site.call(site.accept_loss(*down))
+        harness.call(harness.accept_loss(*down))
     else:
         down[0].start()
-        site.pass_time(5)
-    site.call(site.db.put_many(dict.fromkeys(KEYS, "new")))  # before the watch asks again
-    site.call(hear_all())
+        harness.pass_time(5)
+    harness.call(harness.db.put_many(dict.fromkeys(KEYS, "new")))  # before the watch asks again
+    harness.call(hear_all())
     assert not watch.missing_slots
 
 
 @pytest.mark.long
 def test_nodes_that_were_replaced_already_need_no_name() -> None:
-    site, down, stopped = with_stopped_slots()
+    harness, down, stopped = with_stopped_slots()
     for machine in down:
         machine.new_disk()
         machine.replaces = machine.host
         machine.start()
-    site.pass_time(5)
-    assert {order.slot for order in site.call(site.accept_loss()).rescues} == stopped
-    site.until(site.is_whole)
-    assert site.call(site.db.get_many(KEYS)) == site.acknowledged
+    harness.pass_time(5)
+    assert {order.slot for order in harness.call(harness.accept_loss()).rescues} == stopped
+    harness.until(harness.is_whole)
+    assert harness.call(harness.db.get_many(KEYS)) == harness.acknowledged
 
 
-def quiet_site(nodes: int = 3) -> Site:
-    site = Site(1, nodes)
-    site.is_writing = False
-    site.call(asyncio.wait(site.writers))
-    return site
+def quiet_harness(nodes: int = 3) -> NodeLossHarness:
+    harness = NodeLossHarness(1, nodes)
+    harness.is_writing = False
+    harness.call(asyncio.wait(harness.writers))
+    return harness
 
 
-def cut_off(site: Site, machine: Machine, others: list[Machine]) -> None:
-    site.network.cut([(machine.host, other.host) for other in others])
-    site.network.cut([(other.host, machine.host) for other in others])
-    site.pass_time(6)
+def cut_off(harness: NodeLossHarness, machine: Machine, others: list[Machine]) -> None:
+    harness.network.cut([(machine.host, other.host) for other in others])
+    harness.network.cut([(other.host, machine.host) for other in others])
+    harness.pass_time(6)
 
 
-def meet(site: Site, machine: Machine) -> None:
+def meet(harness: NodeLossHarness, machine: Machine) -> None:
     """Let the client ask this node."""
-    table, address = site.db._core.table, f"{machine.host}:{PORT}"
+    table, address = harness.db._core.table, f"{machine.host}:{PORT}"
     table.primaries = [address] * SLOTS
     table.note_answer(address)
-    site.call(site.db.get("k0"))
+    harness.call(harness.db.get("k0"))
 
 
-def assert_is_not_served(site: Site) -> None:
+def assert_is_not_served(harness: NodeLossHarness) -> None:
     """Try each kind of call, more often than there are nodes."""
-    db = site.db
+    db = harness.db
 
     async def scan() -> None:
         async for _ in db.scan("k"):
@@ -315,118 +315,118 @@ def assert_is_not_served(site: Site) -> None:
     for call in (lambda: db.get("k0"), lambda: db.put("k0", "lost"), scan, watch):
         for _ in range(4):
             with pytest.raises(Unavailable):
-                site.call(call())
+                harness.call(call())
 
 
 @pytest.mark.long
 def test_a_client_that_has_seen_the_new_era_does_not_use_nodes_that_come_back() -> None:
-    site = quiet_site()
-    survivor, *lost = site.machines
+    harness = quiet_harness()
+    survivor, *lost = harness.machines
     for machine in lost:
         machine.crash(silently=False)
-    site.pass_time(5)
-    site.call(site.accept_loss(*lost))
-    assert site.call(site.db.get("absent", None)) is None  # an answer without a version
+    harness.pass_time(5)
+    harness.call(harness.accept_loss(*lost))
+    assert harness.call(harness.db.get("absent", None)) is None  # an answer without a version
     survivor.crash(silently=False)
     for machine in lost:
         machine.start()
-    site.pass_time(6)
+    harness.pass_time(6)
     assert all(has_quorum(lost[0], slot) or has_quorum(lost[1], slot) for slot in range(SLOTS))
-    assert_is_not_served(site)
+    assert_is_not_served(harness)
 
     survivor.start()
-    site.until(lambda: all(machine.node.membership.old_copies.reason for machine in lost))
-    site.pass_time(30)  # the timers of nodes that serve no more
-    assert site.call(site.db.get("k0")) == site.acknowledged["k0"]
+    harness.until(lambda: all(machine.node.membership.old_copies.reason for machine in lost))
+    harness.pass_time(30)  # the timers of nodes that serve no more
+    assert harness.call(harness.db.get("k0")) == harness.acknowledged["k0"]
 
 
 @pytest.mark.long
 def test_a_client_leaves_nodes_that_were_given_up_behind_a_partition() -> None:
-    site = quiet_site()
-    survivor, *lost = site.machines
-    watch = site.call(site.db.watch("k").__aenter__())
-    cut_off(site, survivor, lost)
-    site.call(site.db.get_many(KEYS))  # its connections to the two are open
-    operator = Caller(site.universe, site.network, 2, 3, 2.0, site.rng)
-    site.network.cut([(operator.host, machine.host) for machine in lost])
-    site.caller, caller = operator, site.caller
-    site.call(site.accept_loss(*lost))
-    site.caller = caller
-    meet(site, survivor)
+    harness = quiet_harness()
+    survivor, *lost = harness.machines
+    watch = harness.call(harness.db.watch("k").__aenter__())
+    cut_off(harness, survivor, lost)
+    harness.call(harness.db.get_many(KEYS))  # its connections to the two are open
+    operator = Caller(harness.universe, harness.network, 2, 3, 2.0, harness.rng)
+    harness.network.cut([(operator.host, machine.host) for machine in lost])
+    harness.caller, caller = operator, harness.caller
+    harness.call(harness.accept_loss(*lost))
+    harness.caller = caller
+    meet(harness, survivor)
     survivor.crash(silently=False)
-    assert_is_not_served(site)
+    assert_is_not_served(harness)
 
     async def hear() -> None:
         async with asyncio.timeout(10):
             await anext(watch)
 
-    stranger = Caller(site.universe, site.network, 3, 3, 2.0, site.rng)
-    site.call(stranger.client.put_many(dict.fromkeys(KEYS, "lost")), stranger.process)
+    stranger = Caller(harness.universe, harness.network, 3, 3, 2.0, harness.rng)
+    harness.call(stranger.client.put_many(dict.fromkeys(KEYS, "lost")), stranger.process)
     with pytest.raises(TimeoutError):
-        site.call(hear())
+        harness.call(hear())
 
 
 def test_nodes_that_were_frozen_learn_that_they_were_given_up() -> None:
-    site = quiet_site()
-    _, *lost = site.machines
+    harness = quiet_harness()
+    _, *lost = harness.machines
     for machine in lost:
         machine.process.pause()
-    site.pass_time(10)
-    site.call(site.accept_loss(*lost))
-    site.call(site.db.put("k0", "after"))
+    harness.pass_time(10)
+    harness.call(harness.accept_loss(*lost))
+    harness.call(harness.db.put("k0", "after"))
     for machine in lost:
         machine.process.resume()
-    site.until(lambda: all("given up" in m.node.membership.old_copies.reason for m in lost))
-    assert site.call(site.db.get("k0")) == "after"
+    harness.until(lambda: all("given up" in m.node.membership.old_copies.reason for m in lost))
+    assert harness.call(harness.db.get("k0")) == "after"
 
 
 def test_a_node_that_joins_later_knows_which_nodes_were_given_up() -> None:
-    site = quiet_site()
-    _, *lost = site.machines
+    harness = quiet_harness()
+    _, *lost = harness.machines
     given_up = [machine.id for machine in lost]
     for machine in lost:
         machine.crash(silently=False)
-    site.pass_time(5)
-    site.call(site.accept_loss(*lost))
+    harness.pass_time(5)
+    harness.call(harness.accept_loss(*lost))
     for machine in lost:
         machine.new_disk()
         machine.replaces = machine.host
         machine.start()
-    site.until(site.is_whole)
-    assert [m.node.membership.welcome(0).given_up for m in site.machines] == [given_up] * 3
+    harness.until(harness.is_whole)
+    assert [m.node.membership.welcome(0).given_up for m in harness.machines] == [given_up] * 3
 
 
 def test_a_reader_of_a_lost_append_does_not_get_the_bytes_of_a_later_one() -> None:
-    site = quiet_site()
-    survivor, *lost = site.machines
+    harness = quiet_harness()
+    survivor, *lost = harness.machines
 
     async def append(data: bytes) -> None:
-        async with site.db.open("log", "ab") as file:
+        async with harness.db.open("log", "ab") as file:
             await file.write(data)
 
-    site.call(append(bytes(70_000)))
-    site.call(append(b"kept"))
-    site.pass_time(1)
+    harness.call(append(bytes(70_000)))
+    harness.call(append(b"kept"))
+    harness.pass_time(1)
     survivor.crash(silently=False)
-    site.pass_time(3)
-    site.call(append(b"lost"))
-    reader = site.call(site.db.open("log").__aenter__())
+    harness.pass_time(3)
+    harness.call(append(b"lost"))
+    reader = harness.call(harness.db.open("log").__aenter__())
     for machine in lost:
         machine.crash(silently=False)
     survivor.start()
-    site.pass_time(6)
-    site.call(site.accept_loss(*lost))
-    meet(site, survivor)
-    site.call(append(b"next"))
+    harness.pass_time(6)
+    harness.call(harness.accept_loss(*lost))
+    meet(harness, survivor)
+    harness.call(append(b"next"))
     with pytest.raises(ValueReplaced):
-        site.call(reader.read())
-    assert site.call(site.db.get("log"))[70_000:] == b"keptnext"
+        harness.call(reader.read())
+    assert harness.call(harness.db.get("log"))[70_000:] == b"keptnext"
 
 
 @pytest.mark.long
 def test_an_ordered_scan_asks_a_slots_primary_before_it_skips_the_slot(monkeypatch) -> None:
     """A detour through other nodes could use up the time, and healthy slots were skipped."""
-    site, _, stopped = with_stopped_slots()
+    harness, _, stopped = with_stopped_slots()
     request, routes = ClientCore._request, []
 
     def noting(core, run, *arguments):
@@ -437,12 +437,12 @@ def test_an_ordered_scan_asks_a_slots_primary_before_it_skips_the_slot(monkeypat
         return send
 
     async def scan() -> None:
-        async for _ in site.db.scan("k", ordered=True, skip_stopped=True, timeout=2):
+        async for _ in harness.db.scan("k", ordered=True, skip_stopped=True, timeout=2):
             pass
 
     monkeypatch.setattr(ClientCore, "_request", noting)
     for _ in range(5):
         with pytest.raises(SlotsMissing) as missing:
-            site.call(scan())
+            harness.call(scan())
         assert missing.value.slots == stopped
     assert {primary == asked for primary, asked in routes} == {True}

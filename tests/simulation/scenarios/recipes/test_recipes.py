@@ -14,7 +14,7 @@ import pytest
 from kvstore import recipes
 from kvstore.errors import KVError
 from tests.simulation.seeds import chunks
-from tests.simulation.workloads.worker_pool import WORKERS, Office
+from tests.simulation.workloads.worker_pool import WORKERS, WorkerPool
 
 TTL_S = 2.0
 
@@ -51,14 +51,14 @@ def test_a_lock_has_one_owner(seeds):
                 except KVError:
                     await asyncio.sleep(0.1)
 
-        office = Office(seed, work)
-        office.suffer()
-        office.cluster.pass_time(10)
+        pool = WorkerPool(seed, work)
+        pool.suffer()
+        pool.cluster.pass_time(10)
         fences = [fence for fence, _ in turns]
         assert fences == sorted(set(fences))
         turns.clear()
-        office.cluster.pass_time(10)
-        office.close()
+        pool.cluster.pass_time(10)
+        pool.close()
         shares = Counter(id(lock) for _, lock in turns)
         assert len(shares) == WORKERS
         assert max(shares.values()) - min(shares.values()) <= 1
@@ -87,16 +87,16 @@ def test_each_job_is_done_and_no_failing_one_holds_up_the_others(seeds):
                 except KVError:
                     await asyncio.sleep(0.1)
 
-        office = Office(seed, work)
-        queue = recipes.queue(office.cluster.caller.client, "busy")
+        pool = WorkerPool(seed, work)
+        queue = recipes.queue(pool.cluster.caller.client, "busy")
         for job in ("bad", *jobs[:40]):
-            office.cluster.call(queue.put(job))
-        office.suffer()
+            pool.cluster.call(queue.put(job))
+        pool.suffer()
         for job in jobs[40:]:
-            office.cluster.call(queue.put(job))
-        office.cluster.pass_time(60)
-        assert office.cluster.call(queue.waiting()) == 1  # the bad one
-        office.close()
+            pool.cluster.call(queue.put(job))
+        pool.cluster.pass_time(60)
+        assert pool.cluster.call(queue.waiting()) == 1  # the bad one
+        pool.close()
         assert set(begun) == {"bad", *jobs}
         assert set(done.values()) == {1}
 
@@ -112,11 +112,11 @@ def test_without_faults_each_job_is_begun_once_and_in_order():
                 begun.append(job.value)
                 await asyncio.sleep(0.01)
 
-    office = Office(1, work)
-    queue = recipes.queue(office.cluster.caller.client, "calm")
+    pool = WorkerPool(1, work)
+    queue = recipes.queue(pool.cluster.caller.client, "calm")
     for number in range(100):
-        office.cluster.call(queue.put(number))
-    office.cluster.pass_time(10)
-    office.close()
+        pool.cluster.call(queue.put(number))
+    pool.cluster.pass_time(10)
+    pool.close()
     assert sorted(begun) == list(range(100))
     assert all(abs(place - number) < 4 * WORKERS for place, number in enumerate(begun))

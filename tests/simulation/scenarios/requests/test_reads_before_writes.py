@@ -70,7 +70,7 @@ def test_calls_that_begin_in_an_outage_write_nothing() -> None:
     tasks = [cluster.caller.process.spawn(is_refused(call)) for call in calls]
     cluster.pass_time(5)
     assert [task.result() for task in tasks] == [None] * len(calls)
-    network.mend()
+    network.heal()
     cluster.pass_time(10)
     assert cluster.call(everything()) == before
 

@@ -12,7 +12,7 @@ from kvstore.node.ports import quota
 from kvstore.node.routing.admission import Admission
 from kvstore.recipes.aio import hold
 from tests.simulation.overload import LoadedCluster
-from tests.simulation.scenarios.slowness.test_bursts import Site
+from tests.simulation.scenarios.slowness.test_bursts import BurstHarness
 
 pytestmark = pytest.mark.long
 
@@ -50,26 +50,26 @@ def test_nodes_that_lack_cpu_time_keep_serving(
         assert not cluster.offer(16, seconds=1).errors
 
 
-def assert_all_permits_returned(site):
-    for flow in site.db._driver.transport._flows.values():
+def assert_all_permits_returned(harness):
+    for flow in harness.db._driver.transport._flows.values():
         assert flow.permits.used == flow.waiters == len(flow.permits.line) == 0
 
 
 def test_bursts_of_several_clients_finish():
-    site = Site(nodes=1)
-    site.set_sync_time(0.2)
-    tasks = site.start("own", 2_000)
+    harness = BurstHarness(nodes=1)
+    harness.set_sync_time(0.2)
+    tasks = harness.start("own", 2_000)
     for number in range(3):
-        tasks += site.start(f"client-{number}", 2_000, caller=site.another_caller())
-    assert site.finish(tasks).errors == []
-    assert_all_permits_returned(site)
+        tasks += harness.start(f"client-{number}", 2_000, caller=harness.another_caller())
+    assert harness.finish(tasks).errors == []
+    assert_all_permits_returned(harness)
 
 
 @pytest.fixture
 def refusing(monkeypatch):
     """Three nodes, of which the last refuses every request of a client."""
-    site = Site()
-    busy = site.machines[-1].node.admission
+    harness = BurstHarness()
+    busy = harness.machines[-1].node.admission
     refusal = Admission.refusal
     monkeypatch.setattr(Admission, "admits_small", lambda *_: False)
     monkeypatch.setattr(
@@ -77,7 +77,7 @@ def refusing(monkeypatch):
         "refusal",
         lambda self, *rest: self._new_overload_error() if self is busy else refusal(self, *rest),
     )
-    return site
+    return harness
 
 
 def test_calls_that_wait_in_vain_raise_overloaded_and_write_nothing(refusing):
@@ -115,20 +115,20 @@ def test_cancelled_calls_return_their_permits(refusing):
 def test_a_lock_outlasts_a_burst_of_its_client(monkeypatch, skips_the_line):
     if not skips_the_line:
         monkeypatch.setattr(hold, "urgently", nullcontext)
-    site = Site(nodes=1)
-    monkeypatch.setattr(hold, "boot_time", site.caller.process.time)
-    site.db._driver.transport._flows.clear()
-    site.db._driver.transport._flows._limit_max = 16
-    site.set_sync_time(0.2)
+    harness = BurstHarness(nodes=1)
+    monkeypatch.setattr(hold, "boot_time", harness.caller.process.time)
+    harness.db._driver.transport._flows.clear()
+    harness.db._driver.transport._flows._limit_max = 16
+    harness.set_sync_time(0.2)
 
     async def is_held_afterwards():
-        lock = recipes.lock(site.db, "lock", ttl=3)
+        lock = recipes.lock(harness.db, "lock", ttl=3)
         await lock.acquire()
-        await asyncio.gather(*(site.db.put(f"key:{n}", n, timeout=60) for n in range(400)))
+        await asyncio.gather(*(harness.db.put(f"key:{n}", n, timeout=60) for n in range(400)))
         return lock.is_held
 
-    task = site.caller.process.spawn(is_held_afterwards())
-    site.pass_time(15)
+    task = harness.caller.process.spawn(is_held_afterwards())
+    harness.pass_time(15)
     assert task.result() == skips_the_line
 
 
@@ -144,18 +144,18 @@ def test_a_refused_part_of_a_batch_does_not_hold_up_the_retry_of_another(refusin
 
 
 def test_a_call_with_too_short_a_timeout_takes_no_permit_away():
-    site = Site(nodes=1)
-    site.caller.process.network.delay_seconds = 0.05
-    assert site.finish(site.start("hasty", 1, timeout=0.01)).errors
-    assert site.finish(site.start("many", 1_000)).longest_s < 0.2
+    harness = BurstHarness(nodes=1)
+    harness.caller.process.network.delay_seconds = 0.05
+    assert harness.finish(harness.start("hasty", 1, timeout=0.01)).errors
+    assert harness.finish(harness.start("many", 1_000)).longest_s < 0.2
 
 
 def test_permits_return_while_slow_requests_hold_all_of_them():
-    site = Site(nodes=1)
-    (flow,) = site.db._driver.transport._flows.values()
+    harness = BurstHarness(nodes=1)
+    (flow,) = harness.db._driver.transport._flows.values()
     flow.permits.used = 8
-    flow.permits.note_refusal(site.caller.process.time())
-    assert site.finish(site.start("waiting", 1, timeout=2)).errors == []
+    flow.permits.note_refusal(harness.caller.process.time())
+    assert harness.finish(harness.start("waiting", 1, timeout=2)).errors == []
 
 
 def test_calls_that_waited_for_a_busy_node_raise_overloaded_also_if_it_then_stalls(refusing):

@@ -8,7 +8,7 @@ import pytest
 from kvstore.errors import VersionConflict
 from tests.simulation.seeds import chunks
 from tests.simulation.workloads.bank import ACCOUNTS, OPENING, PLANTS, Teller, faults_of
-from tests.simulation.workloads.worker_pool import WORKERS, Office
+from tests.simulation.workloads.worker_pool import WORKERS, WorkerPool
 
 
 def open_bank(seed, pause_seconds):
@@ -22,16 +22,16 @@ def open_bank(seed, pause_seconds):
                 await db.batch(OPENING | {"{bank}open": True}, if_absent=["{bank}open"])
         await teller.run(pause_seconds)
 
-    return Office(seed, work), tellers, faults
+    return WorkerPool(seed, work), tellers, faults
 
 
 @pytest.mark.parametrize("seeds", chunks(30, size=1, quick=0))
 def test_the_bank_keeps_its_sum(seeds):
     for seed in seeds:
-        office, tellers, faults = open_bank(seed, pause_seconds=2.0)
-        office.suffer()
-        office.close()
-        balances = office.cluster.call(office.cluster.caller.client.get_many(ACCOUNTS))
+        pool, tellers, faults = open_bank(seed, pause_seconds=2.0)
+        pool.suffer()
+        pool.close()
+        balances = pool.cluster.call(pool.cluster.caller.client.get_many(ACCOUNTS))
         assert faults + faults_of(balances) == []
         assert sum(teller.transfers for teller in tellers) > 50
         assert sum(teller.audits for teller in tellers) > 20
@@ -43,8 +43,8 @@ def test_the_bank_keeps_its_sum(seeds):
 @pytest.mark.long
 def test_the_bank_notices_a_planted_bug(plant, words, monkeypatch):
     PLANTS[plant](monkeypatch)
-    office, _, faults = open_bank(1, pause_seconds=0.01)
-    universe = office.cluster.universe
+    pool, _, faults = open_bank(1, pause_seconds=0.01)
+    universe = pool.cluster.universe
     universe.run(universe.now + 30, lambda: bool(faults))
-    office.close()
+    pool.close()
     assert words in faults[0]

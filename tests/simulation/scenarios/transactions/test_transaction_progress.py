@@ -308,7 +308,7 @@ def test_a_lock_is_released_although_the_two_primaries_lose_their_link(cluster, 
     cluster.pass_time(unnoticed_ms / 1_000)
     cluster.network.part(*hosts)  # the simulated TCP has no timeout of its own
     cluster.run_until(lambda: not cluster.is_locked, seconds=0.25)
-    cluster.network.mend()  # without the link, a new attempt is refused
+    cluster.network.heal()  # without the link, a new attempt is refused
     cluster.run_until(task.done)
     task.result()
     assert cluster.call(cluster.db.get(cluster.participant_key)) == 1
