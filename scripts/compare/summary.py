@@ -93,7 +93,7 @@ def readme_table(comparison: str, faults: str) -> str:
         for title, workload in README_ROWS.items()
         if (workload, OURS) in rates
     ]
-    if p99 := {key: cell.split()[0] for key, cell in cells(comparison, "p99").items()}:
+    if p99 := {key: cell.split()[0] for key, cell in cells(comparison, "p99").items() if cell}:
         rows.append(["put, p99 (ms)", *(p99.get(("put", store), "-") for store in stores)])
     if origin(faults) == origin(comparison):  # figures of another release or machine do not fit in
         waits = cells(faults, "longest wait s")
@@ -102,11 +102,11 @@ def readme_table(comparison: str, faults: str) -> str:
             rows.append([title, *(waits.get((fault, name), "-") for name in names)])
         if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
             tuning.append(f"{' and '.join(tuned)} failover timeouts are lowered to 1 s")
-    notes = [f"Measured with {origin(comparison)}; ≈ marks a difference within noise."]
+    notes = [f"Measured with {origin(comparison)}; ≈ means within noise of the first column."]
     if tuning:
         notes.append(f"{'; '.join(tuning)}.")
     if "mongodb" in stores:
-        notes.append("MongoDB is faster with possibly stale reads.")
+        notes.append("MongoDB is much faster with possibly stale reads.")
     return f"{table(['', *stores.values()], rows)}\n{fill(' '.join(notes), LINE_WIDTH)}"
 
 

@@ -91,7 +91,7 @@ class Part:
 
 _PUTS: Final = Case("puts", tasks=384)
 _PUTS_ON_THREE: Final = replace(_PUTS, nodes=3)
-_BATCHES: Final = Case("batches", tasks=128)
+_BATCHES: Final = Case("batches", tasks=32)
 _BATCHES_ON_THREE: Final = Case("batches", tasks=32, nodes=3)
 _HTTP: Final = Case("HTTP puts", tasks=64)
 _BURSTS: Final = [Case("puts", burst=5_000), Case("puts", burst=20_000, cpu_share=None)]

@@ -161,7 +161,7 @@ def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below
     kills = [faults.FaultRow(name, "kill -9", wait_s, 0, 9, 0) for name, wait_s in waits_s.items()]
     text = summary_of(samples, kills)
     assert "| sorted scans of 100 keys | 10 | **20** |" in text
-    assert "MongoDB is faster with possibly stale reads" in text
+    assert "MongoDB is much faster with possibly stale reads" in text
     assert "`kill -9` (s) | - | 2.00 |" in text
     assert "MongoDB failover timeouts are lowered" in text
 
