@@ -27,8 +27,6 @@ class Fault(NamedTuple):
     transfer_pause_s_max: float = PAUSE_S_MAX
     durability: str = "os"
     """That of the clusters. Without fsyncs, the rows do not wait for each other's writes."""
-    runs_in_halves: bool = False
-    """Whether the rows run in two groups, because two CPUs cannot serve all of them at once."""
 
     def pause_s_max(self, row):
         return self.transfer_pause_s_max if row.cluster in (BULK, SAMPLE) else PAUSE_S_MAX
@@ -97,9 +95,7 @@ FAULTS = {
     "lost": Fault(lambda site: site.network.drop(Mark.OF_N3), must_be_hidden=True),
     "frozen": Fault(freeze, must_be_hidden=True, had_effect=lambda _: processes.is_any_stopped()),
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
-    "NAT timeout": Fault(
-        lambda site: site.network.forget_connections(), must_be_hidden=True, runs_in_halves=True
-    ),
+    "NAT timeout": Fault(lambda site: site.network.forget_connections(), must_be_hidden=True),
     "handover": Fault(hand_over, must_be_hidden=True, had_effect=has_handed_over),
     "slow disk": disk_fault(0.6),
     "hung disk": disk_fault(inf),

@@ -12,7 +12,6 @@ import re
 import shutil
 import sys
 import time
-from collections import defaultdict
 
 import click
 
@@ -22,7 +21,7 @@ from tests.stalls.column import run_column
 from tests.stalls.faults import FAULTS
 from tests.stalls.planted import PLANTS
 from tests.stalls.rows.all import select_rows
-from tests.stalls.site import PLAIN, bucket
+from tests.stalls.site import bucket
 from tests.stalls.verdicts import Outcome, worst
 from tests.support.paths import ROOT
 from tests.support.s3_server import S3Server
@@ -31,24 +30,11 @@ LOGS = ROOT / "var" / "stalls"
 DETAIL_CHARACTERS_MAX = 250
 
 
-def run_halves(fault, pattern, logs, plant):
-    """Like `run_column`, but run the rows of the cluster `PLAIN` apart from the others."""
-    shutil.rmtree(logs, ignore_errors=True)
-    halves = defaultdict(list)
-    for row in select_rows(pattern):
-        halves["plain" if row.cluster == PLAIN else "others"].append(f"^{re.escape(row.name)}$")
-    verdicts = {}
-    for name, patterns in halves.items():
-        verdicts |= run_column(fault, "|".join(patterns), logs / name, plant)
-    return verdicts
-
-
 def check_column(fault, pattern, plant=""):
     """Run a column, and print what its cells said. Return the verdicts and the failed rows."""
     logs = LOGS / (plant or fault).replace(" ", "-")
     begun = time.monotonic()
-    run = run_halves if FAULTS[fault].runs_in_halves else run_column
-    verdicts = run(fault, pattern, logs, plant)
+    verdicts = run_column(fault, pattern, logs, plant)
     click.echo(f"{fault}: {time.monotonic() - begun:.0f} s, logs in {logs.relative_to(ROOT)}")
     failed = []
     for row in select_rows(pattern):
