@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from contextlib import suppress
 
 import pytest
@@ -86,7 +87,9 @@ def test_a_status_stays_one_line():
         ("this is no Lua", "Error compiling script"),
     ],
 )
-def test_a_script_that_fails(script, fault):
+def test_a_script_that_fails(script, fault, request):
+    gc.disable()  # at the recursion limit, the callbacks and finalizers of other tests would fail
+    request.addfinalizer(gc.enable)
     with pytest.raises(RedisError, match=fault):
         run(script)
 
