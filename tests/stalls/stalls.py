@@ -2,7 +2,7 @@
 
 The rows of the table are things that users keep running (`rows/`), and its columns are faults
 (`faults`). Each row runs twice: *busy* when the fault comes, and *idle* until some time after it.
-Each column gets new clusters, and its cells run at once (`column`), or in two halves. `verdicts`
+Each column gets new clusters, and its cells run at once (`column`). `verdicts`
 has the rules.
 """
 
