@@ -1,9 +1,12 @@
 """The rules of the asyncio client's permits, as tables."""
 
+from contextvars import Context
+
 import pytest
 
 from kvstore.client.reasons import queue_wait_ms
 from kvstore.client.transport.permits import Permits, Priority, Ticket
+from kvstore.client.transport.queueing import IS_URGENT, urgently
 from kvstore.node.routing.admission import Admission
 
 URGENT, NORMAL = Priority.URGENT, Priority.NORMAL
@@ -62,3 +65,17 @@ def test_the_client_reads_the_wait_in_the_refusal_of_a_queue():
     admission = Admission(lambda: 0)
     admission.wait_ms = 1_234
     assert queue_wait_ms(admission._new_overload_error()) == 1_234
+
+
+@pytest.mark.parametrize("collector_is_urgent", [False, True])
+def test_the_blocks_of_an_abandoned_task_do_not_change_the_task_that_collects_them(
+    collector_is_urgent,
+):
+    abandoned, collector = Context(), Context()
+    collector.run(IS_URGENT.set, collector_is_urgent)
+    blocks = [urgently(), urgently()]
+    for block in blocks:
+        abandoned.run(block.__enter__)
+    for block in blocks:  # the garbage collector may end the outer block first
+        collector.run(block.gen.close)
+        assert collector[IS_URGENT] == collector_is_urgent
