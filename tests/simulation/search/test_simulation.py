@@ -82,6 +82,11 @@ def test_a_node_leaves_while_requests_wait_for_a_primary() -> None:
 
 
 @pytest.mark.long
+def test_the_last_look_waits_for_a_batch_that_outlasts_the_timeout_of_the_workload():
+    assert run_seed(1_500_288).fault == ""
+
+
+@pytest.mark.long
 def test_a_seed_is_one_run_in_any_process() -> None:
     """Another process iterates over sets in another order, if a run depends on that.
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -196,16 +197,20 @@ class WorkloadClient:
         while (left := until - self._history.now) > 0 and not self.stopping:  # noqa: ASYNC110
             await asyncio.sleep(min(left, REST_LOOK_S))
 
-    async def read_all(self, keys: list[str]) -> None:
-        """Read everything once more when all faults have ended."""
+    async def read_all(self, keys: list[str], batch_timeout_s: float) -> None:
+        """Read everything once more when all faults have ended.
+
+        On slow disks, a batch can take longer than the client's own timeout.
+        """
         lasting = self._history.lasting()
         alone = [key for key in keys if key not in lasting]
         together = [key for key in keys if key in lasting]
         for key in alone:
             await self._until_answered(1, self._get, key)
+        get_many = partial(self._get_many, timeout_s=batch_timeout_s)
         for at in range(0, len(together), 50):
             some = together[at : at + 50]
-            await self._until_answered(len(some), self._get_many, some)
+            await self._until_answered(len(some), get_many, some)
 
     async def _until_answered(
         self, events: int, read: Callable[[Any], Awaitable[None]], about: Any
@@ -451,10 +456,10 @@ class WorkloadClient:
             if found.get(name, (None,))[0] != answer:
                 raise Violation(f"a scan missed {name!r}: {found.get(name)} instead of {answer!r}")
 
-    async def _get_many(self, picked: list[str]) -> None:
+    async def _get_many(self, picked: list[str], timeout_s: float | None = None) -> None:
         begun = [self._history.begin(self._name, name, Get()) for name in picked]
         try:
-            found = await self._client.get_many(picked)
+            found = await self._client.get_many(picked, timeout=timeout_s)
         except (PartialFailure, *REFUSALS):
             for event in begun:
                 event.refused = True
