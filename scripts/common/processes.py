@@ -17,6 +17,12 @@ def pid_of(node: LocalNode) -> int:
     return node.process.pid
 
 
+def cpu_us(pid: int) -> float:
+    """Return the CPU time of all threads of a process so far. psutil counts only ticks of 10 ms."""
+    clock = (~pid << 3) | 2  # Linux's result of clock_getcpuclockid(3), which Python lacks
+    return time.clock_gettime_ns(clock) / 1_000
+
+
 def wait_for_compactions(pid: int) -> None:
     """Wait until RocksDB's threads have been asleep for several checks in a row."""
     idle_checks = 0

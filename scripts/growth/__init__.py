@@ -1,1 +1,1 @@
-"""The cost of calls as a cluster grows: `make bench NAME=growth`. Linux only."""
+"""The throughput of clusters of several sizes: `make bench NAME=growth`. Linux only."""

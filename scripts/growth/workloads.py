@@ -1,107 +1,182 @@
-"""The calls that clusters of every size receive.
+"""Closed loops that grow with the cluster, for real and for simulated nodes.
 
-A workload has a fixed number of calls instead of a duration, so all clusters do the same work. Each
-caller waits for its answer before it calls again.
+A node batches the calls that arrive while it works. With a fixed number of callers, a larger
+cluster would only show the loss of that batching. So each node brings its own callers.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
-import time
 from dataclasses import dataclass
-from itertools import cycle, islice
-from math import inf
+from random import Random
+from statistics import median
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
+from scripts.common.loops import PhaseFailed
 from scripts.speed.phases import VALUE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable
 
     from kvstore import AsyncClient, AsyncTransaction
 
+CLIENTS_PER_NODE: Final = 4
 BATCH_KEYS: Final = 100
 PAGE_KEYS: Final = 20
+PAGE_STARTS: Final = 500
 PREFIX: Final = "bench:"
 KEYS: Final = [f"{PREFIX}{number:06}" for number in range(10_000)]
 ACCOUNTS: Final = [f"account:{number}" for number in range(5_000)]
 
+START_S: Final = 0.01
+"""The callers begin at random times within this one, so that they do not call in step."""
+WARM_UP_S: Final = 0.05
+
+
+@dataclass(frozen=True)
+class Caller:
+    """A task that makes one call after another."""
+
+    client: AsyncClient
+    rng: Random
+    accounts: list[str]
+    """No other caller uses these, so that conflicts do not grow with the cluster."""
+
+    async def get(self) -> None:
+        """Read a key."""
+        assert await self.client.get(self.rng.choice(KEYS)) == VALUE
+
+    async def put(self) -> None:
+        """Overwrite a key."""
+        await self.client.put(self.rng.choice(KEYS), VALUE)
+
+    async def put_many(self) -> None:
+        """Overwrite a batch of keys."""
+        await self.client.put_many(dict.fromkeys(self.rng.sample(KEYS, BATCH_KEYS), VALUE))
+
+    async def transfer(self) -> None:
+        """Move 1 between two accounts, in a transaction."""
+        payer, payee = self.rng.sample(self.accounts, 2)
+
+        async def pay(tx: AsyncTransaction) -> None:
+            tx.put(payer, await tx.get(payer) - 1)
+            tx.put(payee, await tx.get(payee) + 1)
+
+        await self.client.transact(pay)
+
+    async def sorted_page(self) -> None:
+        """Read a sorted page that has been read before."""
+        await _read_page(self.client, self.rng.randrange(PAGE_STARTS))
+
 
 @dataclass(frozen=True)
 class Workload:
-    """One kind of call, made `calls` times by `callers` tasks."""
+    """One kind of call, and the number of callers that keeps a node busy with it."""
 
     name: str
-    call: Callable[[AsyncClient], Awaitable[object]]
-    calls: int
-    callers: int = 64
-    per_second: float = inf
-    """Limit on the rate of all callers together."""
-
-    async def run(self, clients: Sequence[AsyncClient]) -> None:
-        """Make all calls, with the callers spread evenly over the clients."""
-        begun = time.monotonic()
-        due_times = (begun + number / self.per_second for number in range(self.calls))
-
-        async def keep_calling(client: AsyncClient) -> None:
-            for due in due_times:
-                if (early_s := due - time.monotonic()) > 0:
-                    await asyncio.sleep(early_s)
-                await self.call(client)
-
-        await asyncio.gather(*map(keep_calling, islice(cycle(clients), self.callers)))
-
-
-async def store_keys(client: AsyncClient) -> None:
-    """Store the keys that the workloads use."""
-    await client.put_many(dict.fromkeys(KEYS, VALUE))
-    await client.put_many(dict.fromkeys(ACCOUNTS, 0))
-
-
-async def _get(client: AsyncClient) -> None:
-    assert await client.get(random.choice(KEYS)) == VALUE
-
-
-async def _put(client: AsyncClient) -> None:
-    await client.put(random.choice(KEYS), VALUE)
-
-
-async def _get_many(client: AsyncClient) -> None:
-    assert len(await client.get_many(random.sample(KEYS, BATCH_KEYS))) == BATCH_KEYS
-
-
-async def _put_many(client: AsyncClient) -> None:
-    await client.put_many(dict.fromkeys(random.sample(KEYS, BATCH_KEYS), VALUE))
-
-
-async def _transfer(client: AsyncClient) -> None:
-    payer, payee = random.sample(ACCOUNTS, 2)
-
-    async def pay(tx: AsyncTransaction) -> None:
-        tx.put(payer, await tx.get(payer) - 1)
-        tx.put(payee, await tx.get(payee) + 1)
-
-    await client.transact(pay)
-
-
-async def _sorted_page(client: AsyncClient) -> None:
-    start = KEYS[random.randrange(len(KEYS) - PAGE_KEYS)]
-    page = [row async for row in client.scan(PREFIX, ordered=True, start=start, limit=PAGE_KEYS)]
-    assert len(page) == PAGE_KEYS
+    call: Callable[[Caller], Awaitable[None]]
+    callers_per_node: int
 
 
 WORKLOADS: Final = (
-    Workload("get, 500 a second", _get, calls=500, per_second=500),
-    Workload("get, 64 callers", _get, calls=3_000),
-    Workload("get, 1,024 callers", _get, calls=8_000, callers=1_024),
-    Workload("get_many, 1 caller", _get_many, calls=40, callers=1),
-    Workload("get_many, 16 callers", _get_many, calls=128, callers=16),
-    Workload("sorted page, 16 callers", _sorted_page, calls=64, callers=16),
-    Workload("put, 150 a second", _put, calls=150, per_second=150),
-    Workload("put, 64 callers", _put, calls=800),
-    Workload("put_many, 1 caller", _put_many, calls=12, callers=1),
-    Workload("put_many, 4 callers", _put_many, calls=24, callers=4),
-    Workload("transfer, 32 callers", _transfer, calls=128, callers=32),
+    Workload("gets", Caller.get, callers_per_node=64),
+    Workload("sorted pages", Caller.sorted_page, callers_per_node=2),
+    Workload("puts", Caller.put, callers_per_node=64),
+    Workload("batches of puts", Caller.put_many, callers_per_node=2),
+    Workload("transfers", Caller.transfer, callers_per_node=16),
 )
-"""Reads come first, so that they are not charged for the background work that follows writes."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """What to measure: each workload on clusters of these sizes."""
+
+    sizes: list[int]
+    rounds: int
+    window_s: float
+
+
+class Sample(msgspec.Struct, frozen=True):
+    """What one cluster has done with one workload in one round."""
+
+    workload: str
+    nodes: int
+    calls_per_s: float
+    median_latency_s: float
+    busy: float
+    """The share of its core that the average node has used."""
+
+
+class Load:
+    """The callers of one workload on one cluster, measured from `begin` to `end`.
+
+    All callers go on until each has passed `end`, so the load stays constant for every call that
+    counts. A call counts with the part of its duration that lies in the window.
+    """
+
+    def __init__(
+        self, workload: Workload, nodes: int, now: Callable[[], float], window_s: float, seed: int
+    ) -> None:
+        self.callers = workload.callers_per_node * nodes
+        self.begin = now() + WARM_UP_S
+        self.end = self.begin + window_s
+        self._workload = workload
+        self._nodes = nodes
+        self._now = now
+        self._seed = seed
+        self._unfinished = set(range(self.callers))
+        self._calls = 0.0
+        self._latencies_s: list[float] = []
+
+    async def keep_calling(self, client: AsyncClient, number: int) -> None:
+        """Run the caller with this number, which is below `callers`."""
+        caller = Caller(client, Random(f"{self._seed}:{number}"), ACCOUNTS[number :: self.callers])
+        await asyncio.sleep(START_S * caller.rng.random())
+        while self._unfinished:
+            begun = self._now()
+            await self._workload.call(caller)
+            ended = self._now()
+            if (overlap_s := min(ended, self.end) - max(begun, self.begin)) > 0:
+                self._calls += overlap_s / (ended - begun)
+                self._latencies_s.append(ended - begun)
+            if ended >= self.end:
+                self._unfinished.discard(number)
+
+    def sample(self, cpu_s: float) -> Sample:
+        """Return the result, given the CPU time of all nodes in the window."""
+        window_s = self.end - self.begin
+        return Sample(
+            workload=self._workload.name,
+            nodes=self._nodes,
+            calls_per_s=self._calls / window_s,
+            median_latency_s=median(self._latencies_s),
+            busy=cpu_s / self._nodes / window_s,
+        )
+
+
+async def store_keys(client: AsyncClient) -> None:
+    """Store the keys that the workloads use, and do what only a cluster's first calls do."""
+    await client.put_many(dict.fromkeys(KEYS, VALUE))
+    await client.put_many(dict.fromkeys(ACCOUNTS, 0))
+    await Caller(client, Random(0), ACCOUNTS).transfer()  # enables transactions
+    for start in range(0, PAGE_STARTS + PAGE_KEYS, PAGE_KEYS // 2):
+        await _read_page(client, start)
+
+
+async def connect_to_all(client: AsyncClient, nodes: int) -> None:
+    """Read enough keys to open a connection to each node."""
+    await client.get(KEYS[0])  # fetches the routing table
+    await client.get_many(KEYS[: 12 * nodes])
+
+
+async def check_total(client: AsyncClient) -> None:
+    """Raise `PhaseFailed` unless the transfers have preserved the sum of the accounts."""
+    balances = [*(await client.get_many(ACCOUNTS)).values()]
+    if len(balances) != len(ACCOUNTS) or sum(balances) != 0:
+        raise PhaseFailed(f"{len(balances):,} accounts hold {sum(balances):,} instead of 0")
+
+
+async def _read_page(client: AsyncClient, start: int) -> None:
+    rows = client.scan(PREFIX, ordered=True, start=KEYS[start], limit=PAGE_KEYS)
+    assert len([row async for row in rows]) == PAGE_KEYS

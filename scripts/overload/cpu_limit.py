@@ -11,7 +11,7 @@ import signal
 import time
 from typing import Final
 
-from scripts.growth.rounds import cpu_us
+from scripts.common.processes import cpu_us
 
 PERIOD_S: Final = 0.1
 CHECK_S_MIN: Final = 0.001

@@ -1,57 +1,60 @@
-"""The growth benchmark gives each cluster the same calls, and compares them within each round."""
+"""The growth benchmark counts calls within a window, and compares clusters within each round."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import sys
 import time
 from collections import Counter
-from dataclasses import replace
+from statistics import median
 
 import pytest
 
-from scripts.growth.report import BUSIEST, TOTAL, cost_table
-from scripts.growth.rounds import Sample, cpu_us, loaded_cluster
-from scripts.growth.workloads import WORKLOADS, Workload
+from scripts.common.loops import PhaseFailed
+from scripts.common.processes import cpu_us
+from scripts.growth import real, simulated
+from scripts.growth.report import growth_table
+from scripts.growth.workloads import (
+    ACCOUNTS,
+    WORKLOADS,
+    Load,
+    Plan,
+    Sample,
+    Workload,
+    check_total,
+)
+from tests.simulation.runtime.calm_cluster import CalmCluster
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's CPU clocks")
 
 
 def test_a_ratio_compares_the_clusters_within_one_round():
-    first_round = [Sample("get", [10, 20, 10]), Sample("get", [10] * 6)]
-    slower_round = [Sample("get", [30] * 6), Sample("get", [40, 40, 40])]
-    samples = first_round + slower_round + first_round
-    assert cost_table(samples, BUSIEST).splitlines()[2:] == [
-        "| *ideal* |  | 0.50 |",
-        "| get | 20 | 0.50 (0.50 to 0.75) |",
-    ]
-    assert cost_table(samples, TOTAL).splitlines()[2:] == [
-        "| *ideal* |  | 1.00 |",
-        "| get | 40 | 1.50 (1.50 to 1.50) |",
+    first_round = [Sample("gets", 3, 100, 0.01, 0.9), Sample("gets", 6, 150, 0.02, 1.0)]
+    slower_round = [Sample("gets", 6, 20, 0.3, 1.0), Sample("gets", 3, 10, 0.1, 1.0)]
+    assert growth_table("", first_round + slower_round + first_round).splitlines()[2:] == [
+        "| *ideal* | 2.0 | 1.0 | 100 |",
+        "| gets | 1.5 (1.5 to 2.0) | 2.0 | 90 to 100 |",
     ]
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize(
-    ("limits", "expected", "seconds"),
-    [
-        ({"callers": 1}, {"a": 12}, 12),
-        ({"callers": 4}, {"a": 6, "b": 6}, 3),
-        ({"callers": 4, "per_second": 0.5}, {"a": 6, "b": 6}, 23),
-    ],
-)
-async def test_the_callers_share_the_calls_the_clients_and_the_rate(limits, expected, seconds):
-    calls = Counter()
+@pytest.mark.parametrize("call_s", [0.3, 7])
+async def test_the_rate_is_right_also_if_calls_outlast_the_window(call_s):
+    accounts = Counter()
 
-    async def call(client):
-        calls[client] += 1
-        await asyncio.sleep(1)
+    async def call(caller):
+        accounts[tuple(caller.accounts)] += 1
+        await asyncio.sleep(call_s)
 
-    begun = time.monotonic()
-    await Workload("count", call, calls=12, **limits).run(["a", "b"])
-    assert calls == expected
-    assert time.monotonic() - begun == pytest.approx(seconds, abs=0.1)
+    load = Load(Workload("sleep", call, callers_per_node=2), 3, time.monotonic, window_s=1, seed=0)
+    await asyncio.gather(*(load.keep_calling(None, number) for number in range(load.callers)))
+    sample = load.sample(cpu_s=1.5)
+    assert sample.calls_per_s == pytest.approx(6 / call_s, rel=0.01)
+    assert sample.median_latency_s == pytest.approx(call_s, rel=0.01)
+    assert sample.busy == pytest.approx(0.5)
+    assert sorted(account for own in accounts for account in own) == sorted(ACCOUNTS)
 
 
 def test_the_cpu_clock_is_that_of_the_process():
@@ -60,8 +63,25 @@ def test_the_cpu_clock_is_that_of_the_process():
 
 
 @pytest.mark.long
-def test_every_workload_runs_on_real_nodes(tmp_path):
-    with loaded_cluster(tmp_path, nodes=3) as cluster:
-        for workload in WORKLOADS:
-            sample = cluster.measure(replace(workload, calls=2))
-            assert sum(sample.nodes_us) > 0
+def test_half_a_transfer_fails_the_run():
+    cluster = CalmCluster(8, nodes=1)
+    client = cluster.caller.client
+    cluster.call(client.put_many(dict.fromkeys(ACCOUNTS, 0) | {ACCOUNTS[7]: -1}))
+    with pytest.raises(PhaseFailed, match="-1 instead of 0"):
+        cluster.call(check_total(client))
+
+
+@pytest.mark.long
+def test_every_workload_keeps_simulated_nodes_busy():
+    samples = simulated.measure_simulated(Plan(sizes=[3], rounds=1, window_s=0.05))
+    assert [sample.workload for sample in samples] == [each.name for each in WORKLOADS]
+    assert all(sample.calls_per_s > 0 and 0.7 < sample.busy < 1.3 for sample in samples), samples
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+def test_real_nodes_get_no_more_than_their_core(tmp_path):
+    samples = real.measure_real(Plan(sizes=[3], rounds=1, window_s=0.2), tmp_path)
+    assert [sample.workload for sample in samples] == [each.name for each in WORKLOADS]
+    assert all(sample.calls_per_s > 0 for sample in samples), samples
+    assert median(sample.busy for sample in samples) < 1.3, samples

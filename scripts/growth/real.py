@@ -1,0 +1,157 @@
+"""Measure real nodes in slow motion (`slow_motion.c`), so that each seems to have its own core.
+
+All clusters run at the same time, so the machine's noise affects them alike. The clients need the
+slow clock too, so they run in a child process that has loaded the library:
+``python -m scripts.growth.real PLAN``. It prints its samples; plan and samples are JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import struct
+import subprocess
+import sys
+import time
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import cycle, islice
+from math import ceil
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+import uvloop
+
+import kvstore
+from kvstore.system.resources import raise_open_files
+from scripts.common.cluster import CLIENT_TIMEOUT_S, exit_on_signals, new_cluster, running
+from scripts.common.loops import PhaseFailed
+from scripts.common.processes import cpu_us, pid_of
+from scripts.growth.workloads import (
+    CLIENTS_PER_NODE,
+    WORKLOADS,
+    Load,
+    Plan,
+    Sample,
+    check_total,
+    connect_to_all,
+    store_keys,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from kvstore.cli.local.local_cluster import LocalCluster
+    from scripts.growth.workloads import Workload
+
+CONTROL: Final = struct.Struct("qq")
+"""`control` in `slow_motion.c`."""
+
+CORES_FOR_NODES: Final = 0.4
+"""What all nodes get together. The clients share one core, and must not limit the throughput."""
+
+
+def slowdown(plan: Plan) -> int:
+    """Return the factor by which nodes and clocks are slowed."""
+    return ceil(sum(plan.sizes) / CORES_FOR_NODES)
+
+
+def measure_real(plan: Plan, directory: Path) -> list[Sample]:
+    """Return the samples of all clusters, in the order of their rounds."""
+    library = directory / "slow_motion.so"
+    source = Path(__file__).with_name("slow_motion.c")
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    control = directory / "slow_motion"
+    control.write_bytes(CONTROL.pack(0, 0))
+    command = [sys.executable, "-m", __name__, msgspec.json.encode(plan).decode()]
+    variables = os.environ | {"LD_PRELOAD": str(library), "SLOW_MOTION": str(control)}
+    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as child:
+        try:
+            output, _ = child.communicate()
+        finally:
+            child.terminate()  # it stops its nodes
+            child.wait()
+    if child.returncode:
+        raise PhaseFailed(f"the clients of the real nodes ended with status {child.returncode}")
+    return msgspec.json.decode(output, type=list[Sample])
+
+
+@dataclass(frozen=True)
+class _Cluster:
+    """The processes of a running cluster, and its connected clients."""
+
+    pids: list[int]
+    clients: list[kvstore.AsyncClient]
+
+    async def measure(self, workload: Workload, window_s: float, seed: int) -> Sample:
+        load = Load(workload, len(self.pids), time.monotonic, window_s, seed)
+        async with asyncio.TaskGroup() as callers:
+            for number, client in enumerate(islice(cycle(self.clients), load.callers)):
+                callers.create_task(load.keep_calling(client, number))
+            await asyncio.sleep(load.begin - time.monotonic())
+            before_us = sum(map(cpu_us, self.pids))
+            await asyncio.sleep(load.end - time.monotonic())
+            used_us = sum(map(cpu_us, self.pids)) - before_us
+        return load.sample(used_us / 1e6)
+
+
+async def _connect(local: LocalCluster, stack: AsyncExitStack) -> _Cluster:
+    nodes = len(local.nodes)
+    clients = [
+        await stack.enter_async_context(kvstore.connect_async(local.url, timeout=CLIENT_TIMEOUT_S))
+        for _ in range(CLIENTS_PER_NODE * nodes)
+    ]
+    await store_keys(clients[0])
+    for client in clients:
+        await connect_to_all(client, nodes)
+    return _Cluster([pid_of(node) for node in local.nodes], clients)
+
+
+@contextmanager
+def _slow_motion(control: Path, factor: int) -> Iterator[None]:
+    with control.open("r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), CONTROL.pack(factor, time.monotonic_ns()), 0)
+        try:
+            yield
+        finally:
+            os.pwrite(file.fileno(), bytes(8), 0)
+
+
+async def _run_rounds(plan: Plan, started: list[LocalCluster], control: Path) -> list[Sample]:
+    samples: list[Sample] = []
+    async with AsyncExitStack() as stack:
+        clusters = [await _connect(local, stack) for local in started]
+        gc.freeze()
+        with _slow_motion(control, slowdown(plan)):
+            for seed in range(plan.rounds):
+                for workload in WORKLOADS:
+                    click.echo(f"real nodes, round {seed + 1}: {workload.name}", err=True)
+                    samples += await asyncio.gather(
+                        *(cluster.measure(workload, plan.window_s, seed) for cluster in clusters)
+                    )
+            for cluster in clusters:
+                await check_total(cluster.clients[0])
+    return samples
+
+
+def _main(plan: Plan, control: Path) -> None:
+    exit_on_signals()
+    raise_open_files()  # each client connects to each node
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a send does not yield the CPU
+    with ExitStack() as stack:
+        started = []
+        for size in plan.sizes:
+            click.echo(f"starting {size} nodes", err=True)
+            local = new_cluster(control.with_name(str(size)), nodes=size)
+            for node in local.nodes:
+                node.variables["SLOW_MOTION_NODE"] = "1"
+            started.append(stack.enter_context(running(local)))
+        samples = uvloop.run(_run_rounds(plan, started, control))
+    click.echo(msgspec.json.encode(samples))
+
+
+if __name__ == "__main__":
+    _main(msgspec.json.decode(sys.argv[1], type=Plan), Path(os.environ["SLOW_MOTION"]))

@@ -1,0 +1,96 @@
+"""Measure simulated nodes with one core each (`tests/simulation/runtime/cpu.py`).
+
+The simulator counts work instead of timing it, so a busy machine changes no result. The rounds
+differ in the keys that the callers choose.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import signal
+from functools import partial
+from itertools import chain, cycle, islice
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from scripts.growth.workloads import (
+    CLIENTS_PER_NODE,
+    WORKLOADS,
+    Load,
+    check_total,
+    connect_to_all,
+    store_keys,
+)
+from tests.simulation.runtime.calm_cluster import CalmCluster
+from tests.simulation.runtime.cpu import CpuMachine
+from tests.simulation.simulate import quiet
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Sequence
+
+    from scripts.growth.workloads import Plan, Sample, Workload
+
+SLOT_COUNT: Final = 256
+DELAY_S: Final = 0.0001
+WAIT_S_MAX: Final = 60.0
+
+
+def measure_simulated(plan: Plan) -> list[Sample]:
+    """Return the samples of all clusters, each in the order of its rounds."""
+    spawn = multiprocessing.get_context("spawn")
+    largest_first = sorted(plan.sizes, reverse=True)
+    # The workers ignore Ctrl-C, because leaving the block ends them.
+    with spawn.Pool(initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)) as pool:
+        return [*chain(*pool.map(partial(_run_rounds, plan), largest_first, chunksize=1))]
+
+
+def _run_rounds(plan: Plan, nodes: int) -> list[Sample]:
+    quiet()
+    cluster = _Cluster(nodes)
+    samples = []
+    for seed in range(plan.rounds):
+        for workload in WORKLOADS:
+            click.echo(f"{nodes} simulated nodes, round {seed + 1}: {workload.name}", err=True)
+            samples.append(cluster.measure(workload, plan.window_s, seed))
+    cluster.call(check_total(cluster.caller.client))
+    return samples
+
+
+class _Cluster(CalmCluster):
+    """Nodes that hold the keys, and connected clients whose work is free."""
+
+    def __init__(self, nodes: int) -> None:
+        super().__init__(SLOT_COUNT, CpuMachine, delay_seconds=DELAY_S, nodes=nodes)
+        self.call(store_keys(self.caller.client))
+        self._clients = [self.another_caller(2 + n) for n in range(CLIENTS_PER_NODE * nodes)]
+        self._finish(
+            [each.process.spawn(connect_to_all(each.client, nodes)) for each in self._clients]
+        )
+        for machine in self.machines:
+            assert isinstance(machine, CpuMachine)
+            machine.cpu_share = 1.0
+
+    def measure(self, workload: Workload, window_s: float, seed: int) -> Sample:
+        universe = self.universe
+        load = Load(workload, len(self.machines), lambda: universe.now, window_s, seed)
+        callers = [
+            each.process.spawn(load.keep_calling(each.client, number))
+            for number, each in enumerate(islice(cycle(self._clients), load.callers))
+        ]
+        universe.run(load.begin)
+        before_s = self._cpu_s()
+        universe.run(load.end)
+        used_s = self._cpu_s() - before_s
+        self._finish(callers)
+        return load.sample(used_s)
+
+    def _cpu_s(self) -> float:
+        return sum(machine.clock.cpu_seconds() for machine in self.machines)
+
+    def _finish(self, tasks: Sequence[asyncio.Task[None]]) -> None:
+        for task in tasks:
+            if not task.done():
+                self.universe.run(self.universe.now + WAIT_S_MAX, task.done)
+            task.result()
