@@ -2,11 +2,13 @@
 
 import shutil
 from contextlib import suppress
+from contextvars import Context
 
 import pytest
 
 import kvstore
 from kvstore import recipes
+from kvstore.client.transport.queueing import IS_URGENT
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.recipes.job_states import TRANSITIONS, Event, State
 
@@ -146,3 +148,17 @@ def test_on_a_full_disk_other_jobs_pass_a_large_one_that_has_failed(tmp_path, ca
         with pytest.raises(recipes.NotAcquired):
             queue.take(0)
         assert [failed.value for failed in queue.failed()] == [VALUES["large"], "bad"]
+
+
+async def test_the_task_that_collects_an_abandoned_worker_does_not_become_urgent(tmp_path):
+    async with kvstore.open_async(tmp_path, durability="os", timeout=60) as db:
+        queue = recipes.queue(db, "abandoned", ttl=3_600)
+        await queue.put("job")
+        job = await queue.take(0)
+        collector = Context()
+        end_of_block = job.__aexit__(GeneratorExit, GeneratorExit(), None)
+        collector.run(end_of_block.send, None)  # the garbage collector runs it this far
+        assert not collector.run(IS_URGENT.get)
+        end_of_block.close()
+        async with await queue.take(60) as returned:
+            assert returned.value == "job"
