@@ -30,7 +30,7 @@ from kvstore.client.transport.silence import (
     STALL_TIMEOUT_S,
     UNRESPONSIVE_AFTER_S,
     SendProgress,
-    has_undelivered_bytes,
+    is_known_broken,
     reply_timeout_s,
     round_trip_allowance_s,
 )
@@ -276,7 +276,7 @@ class StreamConnection(asyncio.Protocol):
         """Fail all requests. Stay open, unless bytes are still on their way."""
         assert self._transport is not None
         is_transferring = self._transport.get_write_buffer_size() or self._decoder.buffer
-        if is_transferring or has_undelivered_bytes(self._transport.get_extra_info("socket")):
+        if is_transferring or is_known_broken(self._transport.get_extra_info("socket")):
             self.close("no answer")
         else:
             self.is_silent = True

@@ -1,7 +1,7 @@
-"""Three nodes and a client in virtual time, without faults; and a count of the calls they make.
+"""Nodes and a client in virtual time, with no faults but those that a test injects.
 
-The number of Python calls is the same on every machine and in every run of a seed, so a test can
-hold it where it could not hold a time. Only calls of the product's own functions count.
+`count_calls` counts their Python calls. That number is the same on every machine and in every run
+of a seed, so a test can limit it where it could not limit a time. Only the product's calls count.
 """
 
 from __future__ import annotations
