@@ -2,21 +2,26 @@
 
 import asyncio
 import os
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
+from math import inf
 
 import pytest
 
 import kvstore
+from kvstore.client.exchange import LATE, Send
 from kvstore.client.large_values import late_parts
 from kvstore.client.large_values.downloads import Content
 from kvstore.client.retry import ATTEMPT_S
+from kvstore.client.transport.deliveries import deliver_all
 from kvstore.cluster.large_values import PART_BYTES, manifest_of, part_key
 from kvstore.cluster.operations import Get
 from kvstore.cluster.placement.slots import slot_of
 from tests.support.cluster_harness import Cluster
 from tests.support.narrow_link import PIECE_BYTES, narrow_link
 from tests.support.node_harness import HOST
+from tests.support.virtual_time import to_virtual_thread
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_time]
@@ -129,3 +134,50 @@ async def test_a_node_that_was_on_time_is_asked_before_one_of_unknown_speed(tmp_
             parts = await driver.run(content.read(begin, end, driver.deadline(WAIT_S)))
             assert b"".join(parts) == DATA[begin:end]
         assert links[unknown].carried_bytes < PART_BYTES
+
+
+async def test_concurrent_downloads_all_avoid_the_node_that_one_has_found_late(tmp_path):
+    async with stored_behind_links(tmp_path, 6) as (db, links, primaries):
+        slow = links[primaries[0]]
+        slow.bytes_per_s = 50_000
+        begun = time.monotonic()
+        slow.carried_bytes = 0
+        assert await asyncio.gather(*(db.get("k") for _ in range(6))) == [DATA] * 6
+        assert time.monotonic() - begun < 10
+        assert slow.carried_bytes < PART_BYTES
+
+
+@pytest.mark.parametrize(("pause_s", "expected"), [(0, LATE), (0.9, "reply"), (5, "reply")])
+async def test_a_pause_of_the_event_loop_makes_no_reply_late(pause_s, expected):
+    async def deliver(send, deadline):
+        if send.address == "second":
+            await asyncio.sleep(0.2)
+            time.sleep(pause_s)  # noqa: ASYNC251
+            await asyncio.sleep(0.5 if pause_s else 1)
+        return "reply"
+
+    sends = [Send(address, None, on_reply=lambda _: 1.0) for address in ("first", "second")]
+    assert await deliver_all(sends, inf, deliver) == ["reply", expected]
+
+
+async def test_a_pause_of_the_blocking_client_makes_no_node_late(tmp_path, monkeypatch):
+    loop = asyncio.get_running_loop()
+    note_reply = late_parts._Step.note_reply
+    paused = []
+
+    def note_and_pause(step, reply):
+        allowed_s = note_reply(step, reply)
+        if not paused and allowed_s < inf:
+            paused.append(loop.call_soon_threadsafe(loop.advance, allowed_s + 0.1))
+        return allowed_s
+
+    def slow_nodes_of_a_get():
+        with kvstore.connect(f"kv://{','.join(links)}") as blocking:
+            assert blocking.get("k") == DATA
+            return blocking._driver.core.process_local(late_parts._Downloads).slow_nodes
+
+    async with stored_behind_links(tmp_path, 3) as (_, links, primaries):
+        links[primaries[0]].bytes_per_s = primaries.count(primaries[0]) * PART_BYTES / 0.3
+        monkeypatch.setattr(late_parts._Step, "note_reply", note_and_pause)
+        assert await to_virtual_thread(slow_nodes_of_a_get) == set()
+        assert paused

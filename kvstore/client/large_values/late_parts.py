@@ -2,7 +2,7 @@
 
 The replies that have arrived show a speed that the client's own link can reach. A reply is *late*
 once that speed would have delivered all outstanding parts `LATE_FACTOR` times. So if the client's
-own link is the slow one, no reply is late and no part is sent twice.
+own link is the slow one, replies are rarely late, and little is sent twice.
 
 For the next `AVOID_S`, the parts of a late node are requested from other nodes, and no further
 reply counts as late. The nodes that were on time are asked first, because the rest may be slower
@@ -124,6 +124,7 @@ def _read_until_late(
                         send.address for send, reply in pairs if isinstance(reply, Response)
                     }
                     downloads.slow_until = core.now() + AVOID_S
+                if core.now() < downloads.slow_until:  # also if another download has noticed it
                     return found
                 action = flow.send(replies)
         except StopIteration as stop:

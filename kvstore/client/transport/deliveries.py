@@ -6,7 +6,7 @@ import asyncio
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from kvstore.client.exchange import LATE
+from kvstore.client.exchange import LATE, LATE_CHECK_S
 from kvstore.common.tasks import start_awaited
 
 if TYPE_CHECKING:
@@ -44,12 +44,12 @@ async def _replies_until_late(
     """Wait for all replies, but after each one only for as long as `on_reply` allows."""
     left_s = inf
     pending = set(deliveries)
-    while pending:
+    while pending and left_s > 0:
+        step_s = min(left_s, LATE_CHECK_S)
         done, pending = await asyncio.wait(
-            pending, timeout=None if left_s == inf else left_s, return_when=asyncio.FIRST_COMPLETED
+            pending, timeout=step_s, return_when=asyncio.FIRST_COMPLETED
         )
-        if not done:
-            break
+        left_s -= step_s
         for delivery in done:
             left_s = on_reply(delivery.result())
     return [LATE if delivery in pending else delivery.result() for delivery in deliveries]

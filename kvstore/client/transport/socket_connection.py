@@ -13,7 +13,16 @@ from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.exchange import LATE, Broken, Failure, NotSent, Reply, Send, TimedOut
+from kvstore.client.exchange import (
+    LATE,
+    LATE_CHECK_S,
+    Broken,
+    Failure,
+    NotSent,
+    Reply,
+    Send,
+    TimedOut,
+)
 from kvstore.client.transport.connecting import (
     RECEIVE_BYTES,
     reraise_signal_timeout,
@@ -286,7 +295,8 @@ def await_replies(
     reported: set[int] = set()
     while by_descriptor:
         busy = by_descriptor.values()
-        until = min(deadline, late_at, *map(_silent_at, busy), *map(_probe_at, busy))
+        check_at = monotonic() + LATE_CHECK_S if on_reply else inf
+        until = min(deadline, late_at, check_at, *map(_silent_at, busy), *map(_probe_at, busy))
         for descriptor, events in poller.poll(max(0.0, until - monotonic()) * 1_000):
             connection = by_descriptor[descriptor]
             is_probing = connection.probes.is_unanswered
@@ -307,6 +317,7 @@ def await_replies(
                 poller.unregister(descriptor)
                 del by_descriptor[descriptor]
         now = monotonic()
+        late_at += max(0.0, now - check_at)
         late_at = _report_replies(replies, reported, on_reply, late_at) if on_reply else inf
         if now < until:
             continue
