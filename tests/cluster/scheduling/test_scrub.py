@@ -498,6 +498,30 @@ def gap_of(cluster: Cluster, at: int) -> SlotMessage:
     return cluster.drop(at, 1)[0]
 
 
+def test_stopping_a_damaged_primary_that_is_far_ahead_of_all_members_repairs_its_slot() -> None:
+    """The primary can neither send a whole copy nor compare, so the manual says to stop it."""
+    cluster = cluster_with_keys()
+    cluster.rot(1, b"k07")
+    cluster.isolate(2)
+    cluster.isolate(3)
+    unacknowledged = [cluster.put(1, b"late", n) for n in range(400)]
+    cluster.settle()
+    cluster.reconnect(2)
+    cluster.reconnect(3)
+    run_scrub(cluster)
+    assert all(call.answer is None for call in unacknowledged)
+    assert alarms(cluster) == {(1, 1)}
+
+    cluster.crash(1)
+    cluster.depose(1)
+    run_scrub(cluster)
+    assert cluster.serves(2)
+    cluster.reconnect(1)
+    run_scrub(cluster)
+    assert_repaired(cluster)
+    assert cluster.value(1, b"k07") == 7
+
+
 def test_only_the_primary_of_the_ballot_can_condemn() -> None:
     cluster = cluster_with_keys()
     ballot = cluster.primary(1).ballot
