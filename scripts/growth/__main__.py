@@ -9,7 +9,7 @@ import click
 from scripts.common.page import page_option, publish
 from scripts.common.runner import dir_option, measuring
 from scripts.growth.real import measure_real, slowdown
-from scripts.growth.report import REAL, SIMULATED, draw, growth_table
+from scripts.growth.report import REAL, SIMULATED, draw, growth_table, invalid_results
 from scripts.growth.simulated import measure_simulated
 from scripts.growth.workloads import Plan
 
@@ -22,7 +22,7 @@ REAL_NODES_MAX: Final = 24
 @click.command(context_settings={"show_default": True})
 @click.option(
     "--nodes",
-    type=click.IntRange(3, 96),
+    type=click.IntRange(4, 96),
     multiple=True,
     default=(6, 12, 24, 48),
     help="Size of a cluster to compare with three nodes; repeatable. "
@@ -44,15 +44,19 @@ def main(
     sizes = sorted({3, *nodes})
     real = Plan([size for size in sizes if size <= REAL_NODES_MAX], rounds, window)
     with measuring(parent) as directory:
-        results = {
-            REAL: measure_real(real, directory),
-            SIMULATED: measure_simulated(Plan(sizes, rounds, window)),
-        }
+        results = {REAL: measure_real(real, directory)} if len(real.sizes) > 1 else {}
+        results[SIMULATED] = measure_simulated(Plan(sizes, rounds, window))
     tables = "\n".join(growth_table(title, samples) for title, samples in results.items())
     settings = (
         f"Median and range of {rounds} rounds of {window:g} s on the nodes' clock. "
         f"Real nodes were slowed {slowdown(real)} times."
     )
+    invalid = [f"{title}, {text}" for title in results for text in invalid_results(results[title])]
+    if invalid:
+        click.echo(tables)
+        raise click.ClickException(
+            "these results are invalid; repeat on an idle machine:\n" + "\n".join(invalid)
+        )
     publish(page, "growth", tables, settings)
     if page is not None:
         draw(results, page.with_suffix(".svg"))

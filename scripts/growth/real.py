@@ -1,8 +1,7 @@
 """Measure real nodes in slow motion (`slow_motion.c`), so that each seems to have its own core.
 
 All clusters run at the same time, so the machine's noise affects them alike. The clients need the
-slow clock too, so they run in a child process that has loaded the library:
-``python -m scripts.growth.real PLAN``. It prints its samples; plan and samples are JSON.
+slow clock too, so they run in a child process that has loaded the library.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import signal
 import struct
 import subprocess
 import sys
@@ -22,14 +22,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-import msgspec
 import uvloop
 
 import kvstore
 from kvstore.system.resources import raise_open_files
 from scripts.common.cluster import CLIENT_TIMEOUT_S, exit_on_signals, new_cluster, running
-from scripts.common.loops import PhaseFailed
 from scripts.common.processes import cpu_us, pid_of
+from scripts.growth.children import run_children, serve_as_child
 from scripts.growth.workloads import (
     CLIENTS_PER_NODE,
     WORKLOADS,
@@ -66,17 +65,7 @@ def measure_real(plan: Plan, directory: Path) -> list[Sample]:
     subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     control = directory / "slow_motion"
     control.write_bytes(CONTROL.pack(0, 0))
-    command = [sys.executable, "-m", __name__, msgspec.json.encode(plan).decode()]
-    variables = os.environ | {"LD_PRELOAD": str(library), "SLOW_MOTION": str(control)}
-    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as child:
-        try:
-            output, _ = child.communicate()
-        finally:
-            child.terminate()  # it stops its nodes
-            child.wait()
-    if child.returncode:
-        raise PhaseFailed(f"the clients of the real nodes ended with status {child.returncode}")
-    return msgspec.json.decode(output, type=list[Sample])
+    return run_children(__name__, [plan], LD_PRELOAD=str(library), SLOW_MOTION=str(control))
 
 
 @dataclass(frozen=True)
@@ -92,10 +81,13 @@ class _Cluster:
             for number, client in enumerate(islice(cycle(self.clients), load.callers)):
                 callers.create_task(load.keep_calling(client, number))
             await asyncio.sleep(load.begin - time.monotonic())
-            before_us = sum(map(cpu_us, self.pids))
+            before_s = self._cpu_s()
             await asyncio.sleep(load.end - time.monotonic())
-            used_us = sum(map(cpu_us, self.pids)) - before_us
-        return load.sample(used_us / 1e6)
+            after_s = self._cpu_s()
+        return load.sample(before_s, after_s)
+
+    def _cpu_s(self) -> list[float]:
+        return [cpu_us(pid) / 1e6 for pid in self.pids]
 
 
 async def _connect(local: LocalCluster, stack: AsyncExitStack) -> _Cluster:
@@ -121,6 +113,10 @@ def _slow_motion(control: Path, factor: int) -> Iterator[None]:
 
 
 async def _run_rounds(plan: Plan, started: list[LocalCluster], control: Path) -> list[Sample]:
+    task = asyncio.current_task()
+    assert task is not None
+    # uvloop would swallow an exit that a signal raises inside a callback.
+    task.get_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     samples: list[Sample] = []
     async with AsyncExitStack() as stack:
         clusters = [await _connect(local, stack) for local in started]
@@ -137,7 +133,8 @@ async def _run_rounds(plan: Plan, started: list[LocalCluster], control: Path) ->
     return samples
 
 
-def _main(plan: Plan, control: Path) -> None:
+def _measure(plan: Plan) -> list[Sample]:
+    control = Path(os.environ["SLOW_MOTION"])
     exit_on_signals()
     raise_open_files()  # each client connects to each node
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a send does not yield the CPU
@@ -149,9 +146,11 @@ def _main(plan: Plan, control: Path) -> None:
             for node in local.nodes:
                 node.variables["SLOW_MOTION_NODE"] = "1"
             started.append(stack.enter_context(running(local)))
-        samples = uvloop.run(_run_rounds(plan, started, control))
-    click.echo(msgspec.json.encode(samples))
+        try:
+            return uvloop.run(_run_rounds(plan, started, control))
+        except asyncio.CancelledError:
+            sys.exit(128 + signal.SIGTERM)
 
 
 if __name__ == "__main__":
-    _main(msgspec.json.decode(sys.argv[1], type=Plan), Path(os.environ["SLOW_MOTION"]))
+    serve_as_child(_measure)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from operator import attrgetter
 from statistics import median
 from typing import TYPE_CHECKING, Final
@@ -18,6 +19,11 @@ if TYPE_CHECKING:
 REAL: Final = "real nodes in slow motion"
 SIMULATED: Final = "simulated nodes"
 COLOURS: Final = {REAL: "#0b6e99", SIMULATED: "#d1495b"}
+
+BUSY_MIN: Final = 0.9
+"""Below this, the clients or the machine were too slow."""
+BUSY_MAX: Final = 1.2
+"""Above this, the nodes were not limited to a core each."""
 
 THROUGHPUT: Final = attrgetter("calls_per_s")
 LATENCY: Final = attrgetter("median_latency_s")
@@ -38,24 +44,29 @@ def ratios(
     }
 
 
+def invalid_results(samples: Sequence[Sample]) -> list[str]:
+    """Describe the results in which the nodes' CPU time was not what limited the throughput."""
+    shares = defaultdict(list)
+    for sample in samples:
+        shares[f"{sample.workload} on {sample.nodes} nodes"].append(sample.busy)
+    return [
+        f"{name}: the busiest node used {median(busy):.0%} of its core"
+        for name, busy in shares.items()
+        if not BUSY_MIN <= median(busy) <= BUSY_MAX
+    ]
+
+
 def growth_table(title: str, samples: Sequence[Sample]) -> str:
     """Format the throughput of the larger clusters, and the latency of the largest."""
     smallest, *larger = sizes = _sizes(samples)
-    lines = [["*ideal*", *(f"{size / smallest:.1f}" for size in larger), "1.0", "100"]]
+    lines = [["*ideal*", *(f"{size / smallest:.1f}" for size in larger), "1.0"]]
     for workload in dict.fromkeys(sample.workload for sample in samples):
         throughput = ratios(samples, workload, THROUGHPUT)
         latency = median(ratios(samples, workload, LATENCY)[sizes[-1]])
-        busy = [100 * sample.busy for sample in samples if sample.workload == workload]
-        lines.append(
-            [
-                workload,
-                *(_median_and_range(throughput[size]) for size in larger),
-                f"{latency:.1f}",
-                f"{min(busy):.0f} to {max(busy):.0f}",
-            ]
-        )
+        cells = [_median_and_range(throughput[size]) for size in larger]
+        lines.append([workload, *cells, f"{latency:.1f}"])
     nodes = [f"{size} nodes" for size in larger]
-    return table([title, *nodes, f"latency on {sizes[-1]}", "CPU use, %"], lines)
+    return table([title, *nodes, f"latency on {sizes[-1]}"], lines)
 
 
 def draw(results: Mapping[str, Sequence[Sample]], file: Path) -> None:

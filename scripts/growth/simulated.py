@@ -6,14 +6,13 @@ differ in the keys that the callers choose.
 
 from __future__ import annotations
 
-import multiprocessing
-import signal
-from functools import partial
-from itertools import chain, cycle, islice
+from itertools import cycle, islice
 from typing import TYPE_CHECKING, Final
 
 import click
+from msgspec.structs import replace
 
+from scripts.growth.children import run_children, serve_as_child
 from scripts.growth.workloads import (
     CLIENTS_PER_NODE,
     WORKLOADS,
@@ -39,14 +38,11 @@ WAIT_S_MAX: Final = 60.0
 
 def measure_simulated(plan: Plan) -> list[Sample]:
     """Return the samples of all clusters, each in the order of its rounds."""
-    spawn = multiprocessing.get_context("spawn")
-    largest_first = sorted(plan.sizes, reverse=True)
-    # The workers ignore Ctrl-C, because leaving the block ends them.
-    with spawn.Pool(initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)) as pool:
-        return [*chain(*pool.map(partial(_run_rounds, plan), largest_first, chunksize=1))]
+    return run_children(__name__, [replace(plan, sizes=[size]) for size in plan.sizes])
 
 
-def _run_rounds(plan: Plan, nodes: int) -> list[Sample]:
+def _measure(plan: Plan) -> list[Sample]:
+    (nodes,) = plan.sizes
     quiet()
     cluster = _Cluster(nodes)
     samples = []
@@ -82,15 +78,19 @@ class _Cluster(CalmCluster):
         universe.run(load.begin)
         before_s = self._cpu_s()
         universe.run(load.end)
-        used_s = self._cpu_s() - before_s
+        after_s = self._cpu_s()
         self._finish(callers)
-        return load.sample(used_s)
+        return load.sample(before_s, after_s)
 
-    def _cpu_s(self) -> float:
-        return sum(machine.clock.cpu_seconds() for machine in self.machines)
+    def _cpu_s(self) -> list[float]:
+        return [machine.clock.cpu_seconds() for machine in self.machines]
 
     def _finish(self, tasks: Sequence[asyncio.Task[None]]) -> None:
         for task in tasks:
             if not task.done():
                 self.universe.run(self.universe.now + WAIT_S_MAX, task.done)
             task.result()
+
+
+if __name__ == "__main__":
+    serve_as_child(_measure)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from operator import sub
 from random import Random
 from statistics import median
 from typing import TYPE_CHECKING, Final
@@ -18,7 +19,7 @@ from scripts.common.loops import PhaseFailed
 from scripts.speed.phases import VALUE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from kvstore import AsyncClient, AsyncTransaction
 
@@ -105,7 +106,7 @@ class Sample(msgspec.Struct, frozen=True):
     calls_per_s: float
     median_latency_s: float
     busy: float
-    """The share of its core that the average node has used."""
+    """The share of its core that the busiest node has used."""
 
 
 class Load:
@@ -143,15 +144,15 @@ class Load:
             if ended >= self.end:
                 self._unfinished.discard(number)
 
-    def sample(self, cpu_s: float) -> Sample:
-        """Return the result, given the CPU time of all nodes in the window."""
+    def sample(self, cpu_before_s: Sequence[float], cpu_after_s: Sequence[float]) -> Sample:
+        """Return the result, given each node's CPU time at `begin` and at `end`."""
         window_s = self.end - self.begin
         return Sample(
             workload=self._workload.name,
             nodes=self._nodes,
             calls_per_s=self._calls / window_s,
             median_latency_s=median(self._latencies_s),
-            busy=cpu_s / self._nodes / window_s,
+            busy=max(map(sub, cpu_after_s, cpu_before_s)) / window_s,
         )
 
 

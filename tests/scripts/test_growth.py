@@ -15,7 +15,7 @@ import pytest
 from scripts.common.loops import PhaseFailed
 from scripts.common.processes import cpu_us
 from scripts.growth import real, simulated
-from scripts.growth.report import growth_table
+from scripts.growth.report import growth_table, invalid_results
 from scripts.growth.workloads import (
     ACCOUNTS,
     WORKLOADS,
@@ -34,9 +34,15 @@ def test_a_ratio_compares_the_clusters_within_one_round():
     first_round = [Sample("gets", 3, 100, 0.01, 0.9), Sample("gets", 6, 150, 0.02, 1.0)]
     slower_round = [Sample("gets", 6, 20, 0.3, 1.0), Sample("gets", 3, 10, 0.1, 1.0)]
     assert growth_table("", first_round + slower_round + first_round).splitlines()[2:] == [
-        "| *ideal* | 2.0 | 1.0 | 100 |",
-        "| gets | 1.5 (1.5 to 2.0) | 2.0 | 90 to 100 |",
+        "| *ideal* | 2.0 | 1.0 |",
+        "| gets | 1.5 (1.5 to 2.0) | 2.0 |",
     ]
+
+
+@pytest.mark.parametrize(("busy", "is_valid"), [(0.6, False), (1.0, True), (3.0, False)])
+def test_a_result_counts_only_if_one_core_has_limited_the_busiest_node(busy, is_valid):
+    samples = [Sample("gets", 3, 1, 1, 1.0), Sample("gets", 6, 1, 1, busy)]
+    assert len(invalid_results(samples)) == (0 if is_valid else 1)
 
 
 @pytest.mark.virtual_time
@@ -50,7 +56,7 @@ async def test_the_rate_is_right_also_if_calls_outlast_the_window(call_s):
 
     load = Load(Workload("sleep", call, callers_per_node=2), 3, time.monotonic, window_s=1, seed=0)
     await asyncio.gather(*(load.keep_calling(None, number) for number in range(load.callers)))
-    sample = load.sample(cpu_s=1.5)
+    sample = load.sample([7, 1, 1], [7.1, 1.5, 1.2])
     assert sample.calls_per_s == pytest.approx(6 / call_s, rel=0.01)
     assert sample.median_latency_s == pytest.approx(call_s, rel=0.01)
     assert sample.busy == pytest.approx(0.5)
@@ -75,7 +81,7 @@ def test_half_a_transfer_fails_the_run():
 def test_every_workload_keeps_simulated_nodes_busy():
     samples = simulated.measure_simulated(Plan(sizes=[3], rounds=1, window_s=0.05))
     assert [sample.workload for sample in samples] == [each.name for each in WORKLOADS]
-    assert all(sample.calls_per_s > 0 and 0.7 < sample.busy < 1.3 for sample in samples), samples
+    assert all(sample.calls_per_s > 0 and 0.7 < sample.busy < 1.5 for sample in samples), samples
 
 
 @pytest.mark.long
