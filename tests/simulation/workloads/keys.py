@@ -207,7 +207,7 @@ class WorkloadClient:
         together = [key for key in keys if key in lasting]
         for key in alone:
             await self._until_answered(1, self._get, key)
-        get_many = partial(self._get_many, timeout_s=batch_timeout_s)
+        get_many = partial(self._get_many, timeout=batch_timeout_s)
         for at in range(0, len(together), 50):
             some = together[at : at + 50]
             await self._until_answered(len(some), get_many, some)
@@ -456,10 +456,10 @@ class WorkloadClient:
             if found.get(name, (None,))[0] != answer:
                 raise Violation(f"a scan missed {name!r}: {found.get(name)} instead of {answer!r}")
 
-    async def _get_many(self, picked: list[str], timeout_s: float | None = None) -> None:
+    async def _get_many(self, picked: list[str], **options: float) -> None:
         begun = [self._history.begin(self._name, name, Get()) for name in picked]
         try:
-            found = await self._client.get_many(picked, timeout=timeout_s)
+            found = await self._client.get_many(picked, **options)
         except (PartialFailure, *REFUSALS):
             for event in begun:
                 event.refused = True
