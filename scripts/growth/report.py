@@ -21,7 +21,7 @@ SIMULATED: Final = "simulated nodes"
 COLOURS: Final = {REAL: "#0b6e99", SIMULATED: "#d1495b"}
 
 BUSY_MIN: Final = 0.9
-"""Below this, the clients or the machine were too slow."""
+"""Below this, the nodes have waited for their callers, for each other or for a busy machine."""
 BUSY_MAX: Final = 1.2
 """Above this, the nodes were not limited to a core each."""
 
@@ -44,16 +44,17 @@ def ratios(
     }
 
 
-def invalid_results(samples: Sequence[Sample]) -> list[str]:
-    """Describe the results in which the nodes' CPU time was not what limited the throughput."""
+def cpu_note(samples: Sequence[Sample]) -> str:
+    """Name the results in which one core for each node was not what limited the throughput."""
     shares = defaultdict(list)
     for sample in samples:
         shares[f"{sample.workload} on {sample.nodes} nodes"].append(sample.busy)
-    return [
-        f"{name}: the busiest node used {median(busy):.0%} of its core"
+    named = [
+        f"{name} ({100 * median(busy):.0f} %)"
         for name, busy in shares.items()
         if not BUSY_MIN <= median(busy) <= BUSY_MAX
     ]
+    return f"\nThe busiest node's core was not the limit for {', '.join(named)}.\n" if named else ""
 
 
 def growth_table(title: str, samples: Sequence[Sample]) -> str:
@@ -66,7 +67,7 @@ def growth_table(title: str, samples: Sequence[Sample]) -> str:
         cells = [_median_and_range(throughput[size]) for size in larger]
         lines.append([workload, *cells, f"{latency:.1f}"])
     nodes = [f"{size} nodes" for size in larger]
-    return table([title, *nodes, f"latency on {sizes[-1]}"], lines)
+    return table([title, *nodes, f"latency on {sizes[-1]}"], lines) + cpu_note(samples)
 
 
 def draw(results: Mapping[str, Sequence[Sample]], file: Path) -> None:

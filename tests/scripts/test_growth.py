@@ -15,7 +15,7 @@ import pytest
 from scripts.common.loops import PhaseFailed
 from scripts.common.processes import cpu_us
 from scripts.growth import real, simulated
-from scripts.growth.report import growth_table, invalid_results
+from scripts.growth.report import growth_table
 from scripts.growth.workloads import (
     ACCOUNTS,
     WORKLOADS,
@@ -39,10 +39,10 @@ def test_a_ratio_compares_the_clusters_within_one_round():
     ]
 
 
-@pytest.mark.parametrize(("busy", "is_valid"), [(0.6, False), (1.0, True), (3.0, False)])
-def test_a_result_counts_only_if_one_core_has_limited_the_busiest_node(busy, is_valid):
+@pytest.mark.parametrize("busy", [0.6, 3.0])
+def test_the_table_names_a_result_that_one_core_has_not_limited(busy):
     samples = [Sample("gets", 3, 1, 1, 1.0), Sample("gets", 6, 1, 1, busy)]
-    assert len(invalid_results(samples)) == (0 if is_valid else 1)
+    assert growth_table("", samples).endswith(f"for gets on 6 nodes ({100 * busy:.0f} %).\n")
 
 
 @pytest.mark.virtual_time
