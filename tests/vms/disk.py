@@ -30,6 +30,7 @@ import click
 import kvstore
 from scripts.bootstrap.packages import LOCK, Kind, Packages
 from scripts.common import network_namespaces
+from scripts.common.earlier_release import LAST_RELEASE, unpack
 from tests.support.paths import ROOT
 from tests.vms.lab import BUILT, HOST_ADDRESS, HOSTS, source_files
 
@@ -38,6 +39,9 @@ NEEDS: Final = (
 )
 INSTALLATION: Final = f"/opt/ringkv-{kvstore.__version__}"
 POD_IMAGE: Final = "localhost/ringkv:check"
+LAST_POD_IMAGE: Final = "localhost/ringkv:last"
+LAST_SOURCE: Final = BUILT / "last" / "source"
+"""The last release, from which the pods are upgraded."""
 
 _DEBIAN: Final = "bookworm"
 _KIND: Final = Kind(python="3.11", processor="x86_64", glibc="2.36")
@@ -83,7 +87,8 @@ def build() -> None:
         "debian": (_install_debian, f"{_DEBIAN} {_PACKAGES}"),
         "kubernetes": (_install_kubernetes, _KUBERNETES),
         "ringkv": (_install_ringkv, f"{_DEBIAN} {product}"),
-        "guest": (_assemble_disk, f"{product} {settings}"),
+        "last": (_install_last_release, f"{_DEBIAN} {product} {LAST_RELEASE}"),
+        "guest": (_assemble_disk, f"{product} {settings} {LAST_RELEASE}"),
     }
     BUILT.mkdir(parents=True, exist_ok=True)
     with _LOG.open("a") as log:
@@ -146,6 +151,18 @@ def _install_ringkv() -> None:
     _shell(script, root="ringkv/pod")
 
 
+def _install_last_release() -> None:
+    """Make ``last/pod``: like ``ringkv/pod``, but with the last release's wheel."""
+    unpack(LAST_RELEASE, LAST_SOURCE, ".")
+    _shell(f"""
+        cd last
+        cp -al ../ringkv/pod pod
+        {shlex.quote(sys.executable)} -m pip wheel --no-deps --no-build-isolation \\
+            --wheel-dir pod/last ./source
+    """)
+    _shell("/opt/ringkv/bin/pip install --no-cache-dir --no-deps /last/*.whl", root="last/pod")
+
+
 def _assemble_disk() -> None:
     """Make the files in ``guest`` with which QEMU starts."""
     _shell(f"""
@@ -161,6 +178,7 @@ def _assemble_disk() -> None:
         install -D usr/bin/catatonit images/pause/pause
         cp ../../kubernetes/bin/kubelet usr/local/bin
         cp -al ../../ringkv/{{base,pod}} images
+        cp -al ../../last/pod images/last
         cp -al ../../ringkv/dist root
         cp -al images/pod{INSTALLATION} opt
     """)
@@ -168,7 +186,8 @@ def _assemble_disk() -> None:
     _write_image("base", f"docker.io/library/python:{_KIND.python}-slim", Env=[f"PATH={path}"])
     _write_image("pause", "localhost/pause:check", Entrypoint=["/pause", "-P"])
     (variables,) = re.findall(r"(?m)^ENV (.*)", (ROOT / "deploy/Containerfile").read_text())
-    _write_image("pod", POD_IMAGE, Env=variables.replace("$PATH", path).split())
+    for name, tag in (("pod", POD_IMAGE), ("last", LAST_POD_IMAGE)):
+        _write_image(name, tag, Env=variables.replace("$PATH", path).split())
     script = f"""
         systemctl enable guest-network keep-time
         systemctl mask {_MASKED_UNITS}

@@ -9,11 +9,13 @@ from __future__ import annotations
 import json
 import re
 from itertools import takewhile
+from pathlib import Path
 from typing import Final
 
+import kvstore
 from tests.support.paths import ROOT
 from tests.vms.bucket import start_bucket, wait_for_backup
-from tests.vms.disk import POD_IMAGE
+from tests.vms.disk import LAST_POD_IMAGE, LAST_SOURCE, POD_IMAGE
 from tests.vms.kubernetes_setup import add_volumes, start_control_plane, start_kubelet
 from tests.vms.steps import Writes
 from tests.vms.terminal import WAIT_S, LabTerminal, block
@@ -29,16 +31,16 @@ REPLACE_VOLUME: Final = block(PAGE, "ringkv-lost")
 FOLDER: Final = "s3://bucket/ringkv"
 
 
-def first_start(terminal: LabTerminal) -> None:
-    add_volumes(terminal, 3)
-    _edit_manifests(terminal)
-    terminal.follow(START)
-    terminal.export(
-        KVSTORE_URL="kv://ringkv",
-        KVSTORE_CERTS=str(terminal.folder / "certs"),
-        KVSTORE_TOKEN=_create_token(terminal, "admin"),
-    )
-    _wait_for_pods(terminal)
+def start_last_release(terminal: LabTerminal) -> None:
+    _edit_manifests(terminal, source=LAST_SOURCE, image=LAST_POD_IMAGE)
+    _first_start(terminal)
+    assert kvstore.__version__ not in _releases(terminal)
+
+
+def upgrade(terminal: LabTerminal) -> None:
+    """Apply this release's manifest and image together."""
+    _scale(terminal, 3)
+    assert _releases(terminal) == {kvstore.__version__}
 
 
 def rollout(terminal: LabTerminal) -> None:
@@ -105,18 +107,37 @@ def lose_cluster(terminal: LabTerminal) -> None:
 
 
 def restore(terminal: LabTerminal) -> None:
-    first_start(terminal)
+    _edit_manifests(terminal)
+    _first_start(terminal)
     start_backup(terminal, f"{FOLDER}-2")
     terminal.follow(RESTORE)
     wait_for_backup(terminal, f"{FOLDER}-2")
 
 
-def _edit_manifests(terminal: LabTerminal, replicas: int = 3) -> None:
-    for file in (ROOT / "deploy/kubernetes").iterdir():
-        text = file.read_text().replace("image: ringkv", f"image: {POD_IMAGE}")
+def _first_start(terminal: LabTerminal) -> None:
+    add_volumes(terminal, 3)
+    terminal.follow(START)
+    terminal.export(
+        KVSTORE_URL="kv://ringkv",
+        KVSTORE_CERTS=str(terminal.folder / "certs"),
+        KVSTORE_TOKEN=_create_token(terminal, "admin"),
+    )
+    _wait_for_pods(terminal)
+
+
+def _releases(terminal: LabTerminal) -> set[str]:
+    status = json.loads(terminal.until("(kvstore status --output json || true) | grep ."))
+    return {node["figures"]["version"].partition("+")[0] for node in status["nodes"]}
+
+
+def _edit_manifests(
+    terminal: LabTerminal, replicas: int = 3, source: Path = ROOT, image: str = POD_IMAGE
+) -> None:
+    for file in (source / "deploy/kubernetes").iterdir():
+        text = file.read_text().replace("image: ringkv", f"image: {image}")
         text = text.replace("replicas: 3", f"replicas: {replicas}")
         text = re.sub(r"requests: \{cpu.*", "requests: {cpu: 200m, memory: 256Mi}", text)
-        (terminal.folder / file.relative_to(ROOT)).write_text(text)
+        (terminal.folder / file.relative_to(source)).write_text(text)
 
 
 def _create_token(terminal: LabTerminal, role: str) -> str:
@@ -156,7 +177,8 @@ STEPS: Final = {
     start_bucket: Writes.NONE,
     start_control_plane: Writes.NONE,
     start_kubelet: Writes.NONE,
-    first_start: Writes.AFTERWARDS,
+    start_last_release: Writes.AFTERWARDS,
+    upgrade: Writes.SUCCEED,
     start_backup: Writes.SUCCEED,
     rollout: Writes.SUCCEED,
     eviction: Writes.SUCCEED,

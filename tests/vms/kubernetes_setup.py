@@ -84,7 +84,7 @@ def start_kubelet(terminal: LabTerminal) -> None:
     script = """
         modprobe loop
         systemctl start containerd
-        for image in pause pod; do
+        for image in pause pod last; do
             ctr --namespace k8s.io images import /images/$image.tar
             fill-image $image
         done
