@@ -229,6 +229,7 @@ class Machine:
             else:
                 await self.node.retire()
                 await self.node.close()
+                self.node = None  # the checkers cannot read its store any more
 
         def gone(_: asyncio.Task[None]) -> None:
             if self.process is process:

@@ -87,6 +87,11 @@ def test_the_last_look_waits_for_a_batch_that_outlasts_the_timeout_of_the_worklo
 
 
 @pytest.mark.long
+def test_the_checkers_do_not_read_the_store_of_a_node_that_has_just_closed():
+    assert run_seed(1_600_076).fault == ""
+
+
+@pytest.mark.long
 def test_a_seed_is_one_run_in_any_process() -> None:
     """Another process iterates over sets in another order, if a run depends on that.
 
