@@ -104,6 +104,16 @@ async def test_a_call_without_a_permit_does_not_make_the_client_avoid_a_node(db,
     assert not core.table.avoided
 
 
+async def test_the_error_names_the_limit_although_other_calls_have_ended(db, unanswered):
+    put = asyncio.create_task(db.put("key", 1, timeout=0.1))
+    await asyncio.sleep(0)  # the put waits for a permit
+    compute(0.2)
+    await asyncio.sleep(0)  # its timer fires in this iteration
+    unanswered.cancel()
+    with pytest.raises(Unavailable, match="has 1 calls under way"):
+        await put
+
+
 async def test_a_write_is_not_sent_after_its_deadline(db, node):
     put = asyncio.create_task(db.put("key", 1, timeout=1))
     await asyncio.sleep(0)  # the request is queued, but not written

@@ -120,10 +120,8 @@ class NodeFlow:
 
     def no_permit(self, address: str, since: float) -> NotSent:
         """Return the reply for a call that has waited in vain from the time `since` on."""
-        permits = self.permits
-        detail = (
-            f"this client has {permits.used:,} calls under way at {address}, which is the limit"
-        )
+        limit = int(self.permits.limit)
+        detail = f"this client has {limit:,} calls under way at {address}, which is the limit"
         error = self.refusal_since(since)
         if error is None and self.answered_at > since:
             error = Failed(Code.OVERLOADED, detail, retry_after_ms=int(1_000 * ATTEMPT_S))
