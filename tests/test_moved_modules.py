@@ -111,7 +111,8 @@ def test_pickles_have_the_names_that_release_0_6_knows(path):
 def test_nothing_is_imported_in_advance():
     script = """
 import sys, kvstore
-assert [name for name in sys.modules if name.startswith("kvstore.")] == []
+imported = [name for name, module in sys.modules.items() if module]  # None blocks an import
+assert [name for name in imported if name.startswith("kvstore.")] == []
 import kvstore.embedded_owner
 from kvstore.system import forks
 assert not {"asyncio", "kvstore.client"} & set(sys.modules)
