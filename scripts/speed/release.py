@@ -1,13 +1,17 @@
 """Compare the nodes' CPU time for a key with that of a release: `make bench NAME=release`.
 
-Two clusters of three nodes run side by side, and today's client loads them in turn. A figure is the
-median of the ratios of many short rounds, so a machine whose speed changes does not change it.
+Two clusters of three nodes run side by side, and are loaded in turn. Each has a client of its own
+release, because nodes take a slower path for requests with fields that they do not know. A figure
+is the median of the ratios of many short rounds, so a change of the machine's speed cancels out.
 Only the ratios go into the manual, which takes its CPU times from `scripts.compare`.
 """
 
 from __future__ import annotations
 
-from functools import partial
+import json
+import subprocess
+import sys
+from contextlib import contextmanager
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
@@ -15,27 +19,30 @@ import click
 from rich.console import Console
 
 from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import LAST_RELEASE, number_of, source_of
-from scripts.common.figures import Meter
+from scripts.common.cluster import CLIENT_TIMEOUT_S
+from scripts.common.earlier_release import (
+    CHECKOUT,
+    LAST_RELEASE,
+    number_of,
+    running_from,
+    source_of,
+)
 from scripts.common.page import page_option, publish, table
 from scripts.common.runner import measuring
 from scripts.speed.loaded_cluster import loaded_cluster
 from scripts.speed.pages import PAGE_PHASES
 from scripts.speed.phases import PHASES
+from scripts.speed.release_client import Setup
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from pathlib import Path
-
-    from scripts.common.figures import Timing
-    from scripts.speed.phases import Target
 
 CHOSEN: Final = (
     "put", "get", "put_many-100", "get_many-100", "put_many-1000", "get_many-1000",
     "put-64-tasks", "get-64-tasks", "scan-10", "http-put", "http-get", *PAGE_PHASES,
 )  # fmt: skip
 KEYS: Final = 20_000
-WARM_UP_S: Final = 0.3
 
 
 @click.command()
@@ -52,19 +59,15 @@ def main(
     """Compare with the commit RELEASE (default: the last release)."""
     lines = []
     with measuring() as directory:
-        source, quiet = source_of(release, directory / "source"), Console(quiet=True)
+        source = source_of(release, directory / "source")
         compile_gets(source)
         number = number_of(source)
         with (
-            loaded_cluster(directory / "old", KEYS, "disk", quiet, source) as (old, old_pids, _),
-            loaded_cluster(directory / "new", KEYS, "disk", quiet) as (new, new_pids, _),
+            _running(source, directory / "old", rounds, seconds) as old,
+            _running(CHECKOUT, directory / "new", rounds, seconds) as new,
         ):
-            for name in names:
-                sides = (
-                    (_prepare(name, old, rounds, seconds), old_pids),
-                    (_prepare(name, new, rounds, seconds), new_pids),
-                )
-                pairs = [[_nodes_us(name, *side) for side in sides] for _ in range(rounds)]
+            for name in dict.fromkeys(names):
+                pairs = [(old(name), new(name)) for _ in range(rounds)]
                 ratios = [today / before for before, today in pairs]
                 before_us, today_us = (median(side) for side in zip(*pairs, strict=True))
                 click.echo(f"{name}: {before_us:,.1f} µs in {number}, {today_us:,.1f} µs now")
@@ -75,17 +78,45 @@ def main(
     publish(page, "release", table(headings, lines), settings)
 
 
-def _prepare(name: str, target: Target, rounds: int, seconds: float) -> Callable[[], Timing]:
-    """Warm up a phase or store its keys, and return a function that runs one round."""
-    if name in PAGE_PHASES:
-        return PAGE_PHASES[name](target, rounds)
-    PHASES[name](target, WARM_UP_S)
-    return partial(PHASES[name], target, seconds)
+@contextmanager
+def _running(
+    source: Path, directory: Path, rounds: int, seconds: float
+) -> Iterator[Callable[[str], float]]:
+    """Start a cluster and a client of this source.
 
+    Yields a function that runs one round of a phase, and returns the nodes' µs for an operation.
+    """
+    python = [*running_from(source, CHECKOUT), sys.executable]
+    with (
+        loaded_cluster(directory, KEYS, "disk", Console(quiet=True), source) as (target, pids, _),
+        subprocess.Popen(
+            [*python, "-m", Setup.__module__],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as client,
+    ):
+        setup = Setup(
+            source=str(source),
+            url=target.url,
+            http_url=target.http_url,
+            directory=str(directory),
+            keys=target.keys,
+            node_pids=pids,
+            timeout_s=CLIENT_TIMEOUT_S,
+            rounds=rounds,
+            seconds=seconds,
+        )
+        print(json.dumps(setup), file=client.stdin, flush=True)
 
-def _nodes_us(name: str, run: Callable[[], Timing], pids: list[int]) -> float:
-    meter = Meter(pids)
-    return sum(meter.row(name, run()).nodes_cpu_us)
+        def run_round(name: str) -> float:
+            assert client.stdout is not None
+            print(name, file=client.stdin, flush=True)
+            if not (answer := client.stdout.readline()):
+                raise click.ClickException(f"the client of {source} failed in the phase {name}")
+            return float(answer)
+
+        yield run_round
 
 
 if __name__ == "__main__":
