@@ -87,8 +87,12 @@ class NodeFlow:
         self._has_timer = False
         self.grant()
 
-    def note(self, reply: Reply, sent_at: float, now: float) -> Failed | None:
-        """Adjust the permits to a reply. Return the error if the node's queue has refused it."""
+    def note(self, reply: Reply, sent_at: float, now: float, *, was_in_line: bool) -> Failed | None:
+        """Adjust the permits to a reply. Return the error if the node's queue has refused it.
+
+        The first requests of a burst leave only when the event loop has started all other calls.
+        So unless permits are missing, only requests from the line show the node's answer time.
+        """
         has_errors = isinstance(reply, Response) and Failed in map(type, reply.results)
         if isinstance(reply, Response) and not (
             has_errors and all(map(is_unserved, reply.results))
@@ -99,7 +103,7 @@ class NodeFlow:
                 self._refusal = cast("Failed", reply.results[0])
                 self._refused_at = now
                 return self._refusal
-            if self.waiters or self.permits.limit < self.permits.limit_max:
+            if was_in_line or self.permits.limit < self.permits.limit_max:
                 self.permits.note_success()
                 self.answer_times.note(now - sent_at)
             return None
@@ -179,7 +183,7 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
         try:
             while flows:
                 due, limit = sends, deadline
-                if must_wait or refusals:
+                if waits := must_wait or bool(refusals):
                     end = _end_of_wait(sends, began, deadline)
                     if refusals:
                         pause_s = max(each.retry_after_ms for each in refusals.values()) / 1_000
@@ -206,7 +210,7 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
                 for (index, flow), reply in zip([*flows.items()], answers, strict=True):
                     replies[index] = reply
                     is_noted = self.backs_off and type(sends[index].frame) is Request
-                    if is_noted and (refusal := flow.note(reply, sent_at, now)):
+                    if is_noted and (refusal := flow.note(reply, sent_at, now, was_in_line=waits)):
                         refusals[index] = refusal
                     else:
                         del flows[index]

@@ -7,7 +7,8 @@ import pytest
 
 from kvstore import recipes
 from kvstore.client.transport.permits import Permits
-from kvstore.errors import Overloaded, Unavailable
+from kvstore.client.transport.queueing import AnswerTimes
+from kvstore.errors import OutcomeUnknown, Overloaded, Unavailable
 from kvstore.node.ports import quota
 from kvstore.node.routing.admission import Admission
 from kvstore.recipes.aio import hold
@@ -63,6 +64,28 @@ def test_bursts_of_several_clients_finish():
         tasks += harness.start(f"client-{number}", 2_000, caller=harness.another_caller())
     assert harness.finish(tasks).errors == []
     assert_all_permits_returned(harness)
+
+
+def test_the_time_to_start_a_burst_does_not_count_as_the_answer_time_of_the_node():
+    harness = BurstHarness(nodes=1)
+    harness.set_sync_time(0.001)
+    client = harness.caller.process
+    burst = harness.start("key", 3_000, timeout=1.5)
+    client.call_soon(client.pause)  # all calls have begun, and no request has left
+    harness.pass_time(1)
+    client.resume()
+    assert len(harness.finish(burst).errors) == 0
+
+
+@pytest.mark.parametrize("holds_back", [True, False])
+def test_late_writes_are_held_back_from_a_node_that_refuses_nothing(monkeypatch, holds_back):
+    if not holds_back:
+        monkeypatch.setattr(AnswerTimes, "is_too_late", lambda *_: False)
+    harness = BurstHarness(nodes=1)
+    harness.set_sync_time(0.15)
+    errors = harness.finish(harness.start("key", 8_000, timeout=1)).errors
+    assert errors
+    assert (OutcomeUnknown not in map(type, errors)) == holds_back
 
 
 @pytest.fixture
