@@ -37,7 +37,7 @@ from kvstore.cluster.replication.key_log import decode_entry, log_page
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.replication.store import Damage, check_intact
+from kvstore.cluster.replication.store import STEP_WAIT_US, Damage, check_intact
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -56,6 +56,10 @@ KEPT_BYTES_MAX = 64 * 1_048_576
 REPLAY_BYTES = 262_144
 """A replay pauses after this many bytes, so that a long key log fills neither a tick nor a
 connection."""
+
+REPLAY_WAIT_US = 4 * STEP_WAIT_US
+"""A replay also pauses after waiting this long for records on disk. That is longer than for other
+reads, because each part of a replay reads a page of the key log again."""
 
 
 class Watches:
@@ -152,9 +156,10 @@ class Watches:
         primary.feed = None
 
     def _replay(self, watcher: Watcher, slot: Slot, after: int) -> Joining | None:
-        """Collect from the slot's log the changes that a watcher has missed, up to `REPLAY_BYTES`.
+        """Collect from the slot's log the changes that a watcher has missed, or the first of them.
 
         These are the changes with a sequence number above ``after``, including uncommitted ones.
+        The operation that reaches `REPLAY_BYTES` or `REPLAY_WAIT_US` is the last.
 
         Returns:
             None if the log does not reach back far enough, or if it has entries that were written
@@ -170,9 +175,8 @@ class Watches:
         size = 0
         last = after
         needs = 0 if is_all else slot.sequence
+        until_us = store.waited_us() + REPLAY_WAIT_US
         for at, entry in entries:
-            if size > REPLAY_BYTES:
-                break
             if not is_all and entry.deleted is None:  # an earlier release has written it
                 return None
             deleted = {entry.keys[place] for place in entry.deleted or ()}
@@ -192,6 +196,8 @@ class Watches:
             changed.append(CommittedChange((watcher,), slot.number, version, changes))
             size = size + size_bytes(changes)
             last = at
+            if size > REPLAY_BYTES or store.waited_us() >= until_us:
+                break
         state = WatchState.STARTED if last == slot.sequence else WatchState.MORE
         return _joining(watcher, slot, changed, max(last, needs), state, last)
 

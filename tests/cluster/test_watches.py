@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 import msgspec
+import pytest
 
 from kvstore.cluster.limits import KEY_LOG_ENTRIES_MAX
 from kvstore.cluster.operations import Atomic, Delete, Put
@@ -15,11 +16,10 @@ from kvstore.cluster.replication.key_log import KEY_LOG_EVICTION_STEP
 from kvstore.cluster.replication.messages import Accept, Ack
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
 from kvstore.cluster.replication.watches import SUPERSEDED
+from tests.support.cold_store import make_cold
 from tests.support.core_harness import SLOT, Cluster
 
 if TYPE_CHECKING:
-    import pytest
-
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.replication.messages import Change
 
@@ -212,12 +212,16 @@ def test_a_position_before_the_key_log_is_too_old() -> None:
     assert Watcher(c, 1, newest).take_events() == [(STARTED, newest)]
 
 
-def test_a_long_replay_comes_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "REPLAY_BYTES", 1_000)
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_a_long_replay_comes_in_parts(monkeypatch: pytest.MonkeyPatch, is_cold: bool) -> None:
     c = Cluster()
     for number in range(10):
         c.put(1, b"k%d" % number, "x" * 300)
     c.settle()
+    if is_cold:
+        make_cold(c.nodes[1].store, wait_us=watches.REPLAY_WAIT_US // 3)
+    else:
+        monkeypatch.setattr(watches, "REPLAY_BYTES", 1_000)
     heard: list[int] = []
     after = 0
     for _ in range(10):

@@ -39,6 +39,36 @@ def test_writes_run_between_the_slices_of_a_cold_read(read_seconds, values):
     assert set(cluster.call(write_during_read()).values()) == values
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("tag", ["", "{one slot}"])
+def test_gets_run_between_the_parts_of_the_replay_of_a_watch(tag):
+    cluster = CalmCluster(64, nodes=1)
+    db = cluster.caller.client
+    keys = [f"{tag}key:{number}" for number in range(300)]
+
+    async def miss_changes():
+        async with db.watch() as watch:
+            token = watch.token
+        for key in keys:
+            await db.put(key, 1)
+        return token
+
+    async def replay(token):
+        async with db.watch(resume=token) as watch:
+            return [(await anext(watch)).key for _ in keys]
+
+    token = cluster.call(miss_changes())
+    cluster.slow_down_reads(0.005)
+    replaying = cluster.caller.process.spawn(replay(token))
+    longest_s = 0
+    while not replaying.done():
+        begun = cluster.universe.now
+        cluster.call(db.get(keys[0]))
+        longest_s = max(longest_s, cluster.universe.now - begun)
+    assert sorted(replaying.result()) == sorted(keys)
+    assert longest_s < 0.2
+
+
 def worlds_with_read_waits(seeds):
     quiet()
     plans = {seed: with_read_waits(seed, draw_plan(seed)) for seed in range(seeds)}
