@@ -27,7 +27,7 @@ from kvstore.client.exchange import LATE, Failure, NotSent, TimedOut
 from kvstore.client.reasons import TRY_AGAIN, Reason, is_unserved, queue_wait_ms, reason_of
 from kvstore.client.retry import ATTEMPT_S, REPLY_MARGIN_S_MAX, node_ms
 from kvstore.client.transport.deliveries import deliver_all
-from kvstore.client.transport.permits import DOUBLING_S, RECOVERY_AFTER_S, Permits, Priority, Ticket
+from kvstore.client.transport.permits import RECOVERY_AFTER_S, Permits, Priority, Ticket
 from kvstore.client.transport.queueing import IS_URGENT, AnswerTimes, sent_later
 from kvstore.cluster.operations import Code, Failed, Stale
 from kvstore.wire.protocol import Request, Response
@@ -37,6 +37,10 @@ if TYPE_CHECKING:
 
     from kvstore.client.exchange import Reply, Send
     from kvstore.client.transport.deliveries import Delivery
+
+CHECK_S: Final = 0.05
+"""Interval of a node's timer, which runs while calls wait in its line. The timer grants permits
+that have doubled, and reveals pauses of the event loop."""
 
 _LAST_WAIT: Final = ContextVar("last wait for a permit", default=(inf, inf))
 """The deadline and the arrival time of this task's last call that waited. Its further requests have
@@ -57,6 +61,9 @@ class NodeFlow:
     def __init__(self, limit_max: int, now: Callable[[], float]) -> None:
         self._now = now
         self._has_timer = False
+        self._checked_at = -inf
+        self._running_since = -inf
+        """Since this time, calls have been waiting and the event loop has not paused."""
         self.permits = Permits(limit_max)
         self.answer_times = AnswerTimes()
         self.answered_at = -inf
@@ -78,21 +85,22 @@ class NodeFlow:
                     self.permits.used -= ticket.requests
                 else:
                     ticket.waiter.set_result(_Wait.GRANTED)
-        is_reduced = self.permits.limit < self.permits.limit_max
-        if is_reduced and not self._has_timer and self.permits.line:
+        if not self._has_timer and self.permits.line:
             self._has_timer = True
-            self.permits.line[0].waiter.get_loop().call_later(DOUBLING_S, self._on_timer)
+            self._check_for_pause(self._now())
+            self.permits.line[0].waiter.get_loop().call_later(CHECK_S, self._on_timer)
 
     def _on_timer(self) -> None:
         self._has_timer = False
         self.grant()
 
-    def note(self, reply: Reply, sent_at: float, now: float, *, was_in_line: bool) -> Failed | None:
-        """Adjust the permits to a reply. Return the error if the node's queue has refused it.
+    def _check_for_pause(self, now: float) -> None:
+        if now - self._checked_at > 2 * CHECK_S:
+            self._running_since = now
+        self._checked_at = now
 
-        The first requests of a burst leave only when the event loop has started all other calls.
-        So unless permits are missing, only requests from the line show the node's answer time.
-        """
+    def note(self, reply: Reply, sent_at: float, now: float) -> Failed | None:
+        """Adjust the permits to a reply. Return the error if the node's queue has refused it."""
         has_errors = isinstance(reply, Response) and Failed in map(type, reply.results)
         if isinstance(reply, Response) and not (
             has_errors and all(map(is_unserved, reply.results))
@@ -103,9 +111,12 @@ class NodeFlow:
                 self._refusal = cast("Failed", reply.results[0])
                 self._refused_at = now
                 return self._refusal
-            if was_in_line or self.permits.limit < self.permits.limit_max:
+            if self.permits.limit < self.permits.limit_max:
                 self.permits.note_success()
-                self.answer_times.note(now - sent_at)
+            if self._has_timer:
+                # A pause, such as the start of a large burst, says nothing about the node.
+                self._check_for_pause(now)
+                self.answer_times.note(now - max(sent_at, self._running_since))
             return None
         if reply is LATE:
             return None
@@ -183,7 +194,7 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
         try:
             while flows:
                 due, limit = sends, deadline
-                if waits := must_wait or bool(refusals):
+                if must_wait or refusals:
                     end = _end_of_wait(sends, began, deadline)
                     if refusals:
                         pause_s = max(each.retry_after_ms for each in refusals.values()) / 1_000
@@ -210,7 +221,7 @@ class FlowControl(dict[tuple[str, bool], NodeFlow]):
                 for (index, flow), reply in zip([*flows.items()], answers, strict=True):
                     replies[index] = reply
                     is_noted = self.backs_off and type(sends[index].frame) is Request
-                    if is_noted and (refusal := flow.note(reply, sent_at, now, was_in_line=waits)):
+                    if is_noted and (refusal := flow.note(reply, sent_at, now)):
                         refusals[index] = refusal
                     else:
                         del flows[index]

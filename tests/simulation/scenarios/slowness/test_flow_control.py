@@ -66,23 +66,38 @@ def test_bursts_of_several_clients_finish():
     assert_all_permits_returned(harness)
 
 
-def test_the_time_to_start_a_burst_does_not_count_as_the_answer_time_of_the_node():
+@pytest.mark.parametrize("when", ["before the requests leave", "before answers", "among answers"])
+def test_a_pause_of_the_client_does_not_count_as_the_answer_time_of_the_node(when):
     harness = BurstHarness(nodes=1)
     harness.set_sync_time(0.001)
     client = harness.caller.process
-    burst = harness.start("key", 3_000, timeout=1.5)
-    client.call_soon(client.pause)  # all calls have begun, and no request has left
-    harness.pass_time(1)
-    client.resume()
+    burst = harness.start("key", 4_000, timeout=1.5)
+
+    async def block_among_answers():
+        await burst[1_100]
+        client.block(0.9)
+
+    if when == "among answers":
+        client.spawn(block_among_answers())
+    else:
+        if when == "before answers":
+            assert harness.universe.run(harness.universe.now + 1, burst[1_100].done)
+        client.call_soon(client.pause)
+        harness.pass_time(0.9)
+        client.resume()
     assert len(harness.finish(burst).errors) == 0
 
 
-@pytest.mark.parametrize("holds_back", [True, False])
-def test_late_writes_are_held_back_from_a_node_that_refuses_nothing(monkeypatch, holds_back):
+@pytest.mark.parametrize(
+    ("sync_s", "holds_back"), [(0.15, True), (0.15, False), (0.25, True), (0.25, False)]
+)
+def test_late_writes_are_held_back_from_a_node_that_refuses_nothing(
+    monkeypatch, sync_s, holds_back
+):
     if not holds_back:
         monkeypatch.setattr(AnswerTimes, "is_too_late", lambda *_: False)
     harness = BurstHarness(nodes=1)
-    harness.set_sync_time(0.15)
+    harness.set_sync_time(sync_s)
     errors = harness.finish(harness.start("key", 8_000, timeout=1)).errors
     assert errors
     assert (OutcomeUnknown not in map(type, errors)) == holds_back
