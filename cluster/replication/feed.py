@@ -59,8 +59,8 @@ class Feed:
         self.watchers: tuple[Watcher, ...] = ()
         """Replaced, never modified, because outputs of this tick may refer to it."""
         self.joining: list[Joining] = []
-        """Watchers that wait for their missed changes, in the order of their requests, which is
-        also the order of their goals."""
+        """Watchers that wait for their missed changes, in the order of their requests. The goal of
+        one that will be subscribed is never below an earlier goal."""
         self.pending: deque[tuple[int, list[Change], int]] = deque()
         """(sequence, changes, bytes), in order."""
 

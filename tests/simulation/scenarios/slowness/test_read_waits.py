@@ -41,7 +41,7 @@ def test_writes_run_between_the_slices_of_a_cold_read(read_seconds, values):
 
 @pytest.mark.long
 @pytest.mark.parametrize("tag", ["", "{one slot}"])
-def test_gets_run_between_the_parts_of_the_replay_of_a_watch(tag):
+def test_gets_and_new_watches_run_between_the_parts_of_a_replay(tag):
     cluster = CalmCluster(64, nodes=1)
     db = cluster.caller.client
     keys = [f"{tag}key:{number}" for number in range(300)]
@@ -57,16 +57,21 @@ def test_gets_run_between_the_parts_of_the_replay_of_a_watch(tag):
         async with db.watch(resume=token) as watch:
             return [(await anext(watch)).key for _ in keys]
 
+    async def get_and_watch():
+        await db.get(keys[0])
+        async with db.watch("other"):
+            pass
+
     token = cluster.call(miss_changes())
     cluster.slow_down_reads(0.005)
     replaying = cluster.caller.process.spawn(replay(token))
     longest_s = 0
     while not replaying.done():
         begun = cluster.universe.now
-        cluster.call(db.get(keys[0]))
+        cluster.call(get_and_watch())
         longest_s = max(longest_s, cluster.universe.now - begun)
     assert sorted(replaying.result()) == sorted(keys)
-    assert longest_s < 0.2
+    assert longest_s < 0.5
 
 
 def worlds_with_read_waits(seeds):
