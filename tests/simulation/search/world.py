@@ -437,8 +437,8 @@ class World:
         universe.run(universe.now + 2 * TTL_S)  # so that no key expires between two checks
         self._last_look = len(self.history.events)
         keys = self.history.keys()
-        for at in range(0, len(keys), 1_000):  # more gets, one by one, can outlast `CLIENTS_S_MAX`
-            self.call("the last look", last.read_all(keys[at : at + 1_000], CALM_TIMEOUT_S))
+        for at in range(0, len(keys), 250):  # more gets, one by one, can outlast `CLIENTS_S_MAX`
+            self.call("the last look", last.read_all(keys[at : at + 250], CALM_TIMEOUT_S))
         if self.plan.transactions:
             self.call("the last audit", self.bank.close(self.callers[0].client))
         if self.phantoms.root:
