@@ -24,7 +24,7 @@ from scripts.common.cluster import free_ports
 from tests.stalls.network import Machine
 from tests.stalls.processes import start_command, start_service
 from tests.stalls.site import PLAIN, Cluster
-from tests.stalls.verdicts import INJECTED, Event, Kind
+from tests.stalls.verdicts import INJECTED, PAUSE_S_MAX, Event, Kind
 
 IDLE_S = 8.0
 """An idle cell gets its next work this long after the fault."""
@@ -70,6 +70,7 @@ class Row(NamedTuple):
     """Whether the row may wait or fail under any fault, if it says why."""
     also_hides: tuple[str, ...] = ()
     """Faults under which this row must go on, although other rows may wait."""
+    pause_s_max: float = PAUSE_S_MAX
 
 
 class CommandCrashed(Exception):

@@ -29,7 +29,7 @@ class Fault(NamedTuple):
     """That of the clusters. Without fsyncs, the rows do not wait for each other's writes."""
 
     def pause_s_max(self, row):
-        return self.transfer_pause_s_max if row.cluster in (BULK, SAMPLE) else PAUSE_S_MAX
+        return self.transfer_pause_s_max if row.cluster in (BULK, SAMPLE) else row.pause_s_max
 
 
 def freeze(_):
