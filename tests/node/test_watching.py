@@ -249,6 +249,17 @@ async def test_a_long_replay_does_not_disconnect_the_watcher(
         assert changed == 3_000
 
 
+async def test_a_new_watch_starts_before_a_long_replay_ends(monkeypatch):
+    """No missed change has the prefix, so a full send buffer never pauses the replay."""
+    monkeypatch.setattr(watching, "REPLAY_BYTES_PER_TICK", 1)
+    async with running() as harness, harness.client() as resumed, harness.client() as new:
+        await new.ask([Put(b"k%d" % n, VALUE) for n in range(100)])
+        await resumed.send(Watch(b"rare", ALL, [0] * SLOT_COUNT))
+        await new.send(Watch(b"", [0], [FROM_NOW]))
+        await receive_items(new, 1)
+        assert [watcher.prefix for watcher in harness.node.watching.starting] == [b"rare"]
+
+
 async def test_a_closed_watch_leaves_nothing_behind() -> None:
     async with running() as harness, harness.client() as good:
         async with watching_connection(harness):
