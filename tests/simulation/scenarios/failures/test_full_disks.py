@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -64,10 +63,8 @@ def test_reads_and_deletes_go_on_when_all_disks_fill_up_under_load() -> None:
 
 
 @pytest.mark.long
-def test_workers_drain_a_queue_on_full_disks(monkeypatch):
+def test_workers_drain_a_queue_on_full_disks():
     harness = OutageHarness(3)
-    clock = SimpleNamespace(monotonic=lambda: harness.universe.now)
-    monkeypatch.setattr("kvstore.recipes.clock.time", clock)
     queue = AsyncQueue(harness.caller.client, "backlog", attempts=2, pause=0.1)
     for number in range(5):
         harness.call(queue.put(number))

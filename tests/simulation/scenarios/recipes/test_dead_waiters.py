@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from random import Random
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from kvstore import recipes
-from kvstore.recipes import clock
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.runtime.machines import Caller
 
@@ -62,10 +60,8 @@ class Mail:
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    cluster = CalmCluster(8)
-    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: cluster.universe.now))
-    return cluster
+def cluster():
+    return CalmCluster(8)
 
 
 @pytest.mark.long

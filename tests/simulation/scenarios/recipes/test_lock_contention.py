@@ -11,6 +11,7 @@ from kvstore.client import AsyncClient
 from kvstore.errors import Overloaded
 from kvstore.node import watching
 from kvstore.recipes.aio import line
+from kvstore.recipes.clock import boot_time
 from tests.simulation.runtime.calm_cluster import CalmCluster
 
 
@@ -33,6 +34,12 @@ async def queue_up(db: AsyncClient, waiters: int, hold_s: float) -> list[object]
         tasks = [asyncio.create_task(wait(number)) for number in range(waiters)]
         await asyncio.sleep(0.02 * waiters + 0.5)
     return await asyncio.gather(*tasks)
+
+
+def test_waiters_see_the_virtual_clock() -> None:
+    """With the real clock, a pause of the test would end their grace periods."""
+    process = CalmCluster(1, nodes=1).caller.process
+    assert process.run_within(boot_time) == process.time()
 
 
 @pytest.mark.long

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
 from kvstore import recipes
-from kvstore.recipes import clock
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.scenarios.slowness.test_slow_disks import happens_within, set_sync_time
 
@@ -22,10 +20,8 @@ def semaphore(db, name):
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    cluster = CalmCluster(1, nodes=1)
-    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: cluster.universe.now))
-    return cluster
+def cluster():
+    return CalmCluster(1, nodes=1)
 
 
 def assert_gives_up(cluster, recipe, timeout, sync_s):

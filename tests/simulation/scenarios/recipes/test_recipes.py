@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections import Counter
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,18 +15,6 @@ from tests.simulation.seeds import chunks
 from tests.simulation.workloads.worker_pool import WORKERS, WorkerPool
 
 TTL_S = 2.0
-
-
-@pytest.fixture(autouse=True)
-def virtual_time(monkeypatch):
-    """Let the recipes see the clock of the event loop that runs them."""
-
-    def monotonic():
-        loop = asyncio._get_running_loop()  # none in a thread that another test has left
-        return time.monotonic() if loop is None else loop.time()
-
-    clock = SimpleNamespace(monotonic=monotonic)
-    monkeypatch.setattr("kvstore.recipes.clock.time", clock)
 
 
 @pytest.mark.parametrize("seeds", chunks(30, size=1, quick=0))

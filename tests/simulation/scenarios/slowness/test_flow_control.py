@@ -154,7 +154,6 @@ def test_a_lock_outlasts_a_burst_of_its_client(monkeypatch, skips_the_line):
     if not skips_the_line:
         monkeypatch.setattr(hold, "urgently", nullcontext)
     harness = BurstHarness(nodes=1)
-    monkeypatch.setattr(hold, "boot_time", harness.caller.process.time)
     harness.db._driver.transport._flows.clear()
     harness.db._driver.transport._flows._limit_max = 16
     harness.set_sync_time(0.2)
