@@ -260,6 +260,26 @@ async def test_a_new_watch_starts_before_a_long_replay_ends(monkeypatch):
         assert [watcher.prefix for watcher in harness.node.watching.starting] == [b"rare"]
 
 
+async def test_resumed_watches_catch_up_in_the_order_of_their_arrival(monkeypatch):
+    """If they took turns, all of them would be late when there is time for only some."""
+    monkeypatch.setattr(watching, "REPLAY_BYTES_PER_TICK", 1)
+    async with running() as harness, harness.client() as first, harness.client() as second:
+        await second.ask([Put(b"k%d" % n, VALUE) for n in range(100)])
+        await first.send(Watch(b"rare", ALL, [0] * SLOT_COUNT))
+        await second.send(Watch(b"rare too", ALL, [0] * SLOT_COUNT))
+        await second.receive()
+        assert [watcher.prefix for watcher in harness.node.watching.starting] == [b"rare too"]
+
+
+async def test_a_replay_does_not_wait_for_new_watches(monkeypatch):
+    monkeypatch.setattr(watching, "STARTS_PER_TICK", 1)
+    async with running() as harness, harness.client() as new, harness.client() as resumed:
+        await new.send(Watch(b"new", ALL, NOW))
+        await resumed.send(Watch(b"", [0], [0]))
+        await receive_items(resumed, 1)
+        assert [watcher.prefix for watcher in harness.node.watching.starting] == [b"new"]
+
+
 async def test_a_closed_watch_leaves_nothing_behind() -> None:
     async with running() as harness, harness.client() as good:
         async with watching_connection(harness):
