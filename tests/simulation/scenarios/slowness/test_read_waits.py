@@ -74,6 +74,47 @@ def test_gets_and_new_watches_run_between_the_parts_of_a_replay(tag):
     assert longest_s < 0.5
 
 
+def replay_times_s(value_sizes):
+    """Resume a watch of one cold slot for each list of missed values; return their durations."""
+    cluster = CalmCluster(64, nodes=1)
+    db = cluster.caller.client
+
+    async def miss_changes(prefix, sizes):
+        async with db.watch(prefix) as watch:
+            token = watch.token
+        for number, size in enumerate(sizes):
+            await db.put(f"{prefix}{number}", bytes(size))
+        return prefix, token, len(sizes)
+
+    async def replay(prefix, token, count):
+        begun = cluster.universe.now
+        async with db.watch(prefix, resume=token) as watch:
+            for _ in range(count):
+                await anext(watch)
+        return cluster.universe.now - begun
+
+    async def replay_all(missed):
+        tasks = []
+        for each in missed:
+            tasks.append(asyncio.create_task(replay(*each)))
+            await asyncio.sleep(0.1)
+        return await asyncio.gather(*tasks)
+
+    missed = [cluster.call(miss_changes(f"{{{n}}}", sizes)) for n, sizes in enumerate(value_sizes)]
+    cluster.slow_down_reads(0.02)
+    return cluster.call(replay_all(missed))
+
+
+def test_a_short_replay_keeps_its_place_when_it_pauses_for_the_disk():
+    first_s, *_, last_s = replay_times_s([[1] * 50] * 3)
+    assert first_s < last_s / 2
+
+
+def test_a_long_replay_of_one_slot_lets_later_replays_run():
+    long_s, short_s = replay_times_s([[20_000] * 100, [1] * 5])
+    assert short_s < long_s / 2
+
+
 def worlds_with_read_waits(seeds):
     quiet()
     plans = {seed: with_read_waits(seed, draw_plan(seed)) for seed in range(seeds)}
