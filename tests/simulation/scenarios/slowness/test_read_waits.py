@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.placement.slots import slot_of
 from kvstore.node.routing import router
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.runtime.process_loop import Violation
@@ -74,19 +75,28 @@ def test_gets_and_new_watches_run_between_the_parts_of_a_replay(tag):
     assert longest_s < 0.5
 
 
-def replay_times_s(value_sizes):
-    """Resume a watch of one cold slot for each list of missed values; return their durations."""
+def replay_times_s(*backlogs):
+    """Resume one watch after another on a cold disk, and return how long each takes.
+
+    A backlog has, for each of its slots, the sizes of the values that the watch has missed.
+    """
     cluster = CalmCluster(64, nodes=1)
     db = cluster.caller.client
+    tags = iter({slot_of(b"{%d}" % tag, 64): tag for tag in range(100)}.values())
 
-    async def miss_changes(prefix, sizes):
+    async def miss_changes(backlog):
+        tag = f"{{{next(tags)}}}"
+        prefix = "all:" if len(backlog) > 1 else tag
         async with db.watch(prefix) as watch:
             token = watch.token
-        for number, size in enumerate(sizes):
-            await db.put(f"{prefix}{number}", bytes(size))
-        return prefix, token, len(sizes)
+        for sizes in backlog:
+            for number, size in enumerate(sizes):
+                await db.put(f"{prefix}{tag}{number}", bytes(size))
+            tag = f"{{{next(tags)}}}"
+        return prefix, token, sum(map(len, backlog))
 
-    async def replay(prefix, token, count):
+    async def replay(place, prefix, token, count):
+        await asyncio.sleep(0.1 * place)
         begun = cluster.universe.now
         async with db.watch(prefix, resume=token) as watch:
             for _ in range(count):
@@ -94,25 +104,33 @@ def replay_times_s(value_sizes):
         return cluster.universe.now - begun
 
     async def replay_all(missed):
-        tasks = []
-        for each in missed:
-            tasks.append(asyncio.create_task(replay(*each)))
-            await asyncio.sleep(0.1)
-        return await asyncio.gather(*tasks)
+        return await asyncio.gather(*(replay(place, *each) for place, each in enumerate(missed)))
 
-    missed = [cluster.call(miss_changes(f"{{{n}}}", sizes)) for n, sizes in enumerate(value_sizes)]
+    # The first watch may cover all slots, so the changes of the others are older than its token.
+    missed = [cluster.call(miss_changes(backlog)) for backlog in reversed(backlogs)]
     cluster.slow_down_reads(0.02)
-    return cluster.call(replay_all(missed))
+    return cluster.call(replay_all(reversed(missed)))
 
 
-def test_a_short_replay_keeps_its_place_when_it_pauses_for_the_disk():
-    first_s, *_, last_s = replay_times_s([[1] * 50] * 3)
-    assert first_s < last_s / 2
+SHORT, LONG = [1] * 50, [20_000] * 100
 
 
-def test_a_long_replay_of_one_slot_lets_later_replays_run():
-    long_s, short_s = replay_times_s([[20_000] * 100, [1] * 5])
+@pytest.mark.parametrize("backlog", [[SHORT], [LONG[:5]] * 5 + [SHORT], [LONG[:30]] * 5])
+def test_a_replay_keeps_its_place_when_it_pauses_for_the_disk(backlog):
+    (alone_s,) = replay_times_s(backlog)
+    first_s, *_ = replay_times_s(backlog, [SHORT], [SHORT])
+    assert first_s < alone_s + 0.5
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_a_long_replay_of_few_slots_lets_later_replays_run(slots):
+    long_s, short_s = replay_times_s([LONG] * slots, [SHORT[:5]])
     assert short_s < long_s / 2
+
+
+def test_a_replay_keeps_its_new_place_after_a_turn():
+    two_turns_s, *_, last_s = replay_times_s([LONG[:20]], *[[SHORT]] * 5)
+    assert two_turns_s < last_s
 
 
 def worlds_with_read_waits(seeds):
