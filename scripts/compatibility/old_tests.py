@@ -67,16 +67,16 @@ FILES: Final = {
     "tests/test_keys.py": 53,
     "tests/test_tracing.py": 16,
     "tests/process/cli/test_models.py": 3,
-    "tests/process/test_docs.py::test_every_block_runs": 7,
-    "tests/process/test_examples.py": 3,
-    "tests/process/test_fastapi_page.py": 2,
+    "tests/process/manual/test_docs.py::test_every_block_runs": 7,
+    "tests/process/manual/test_examples.py": 3,
+    "tests/process/manual/test_fastapi_page.py": 2,
     "tests/process/serving/test_serving.py": 19,
     "tests/process/models/test_aio.py": 1,
     "tests/process/recipes/test_cached.py": 2,
     "tests/process/recipes/test_pickling.py": 5,
     "tests/process/recipes/test_programs.py": 4,
     "tests/process/recipes/test_recipes.py": 11,
-    "tests/process/test_pytest_plugin.py": 4,
+    "tests/process/client/test_pytest_plugin.py": 4,
 }
 """What runs, by its path in the last release, and how many of its tests pass without a browser.
 

@@ -26,6 +26,7 @@ from scripts.common.earlier_release import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     RELEASES,
     running_from,
 )
@@ -90,6 +91,7 @@ def test_release_0_4_refuses_a_directory_of_this_one_and_changes_nothing(tmp_pat
     [
         (LAST_RELEASE, None),
         (None, LAST_RELEASE),
+        pytest.param(RELEASE_0_10, None, marks=pytest.mark.longest),
         pytest.param(RELEASE_0_9, None, marks=pytest.mark.longest),
         pytest.param(RELEASE_0_8, None, marks=pytest.mark.longest),
         pytest.param(RELEASE_0_7, None, marks=pytest.mark.longest),
