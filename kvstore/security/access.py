@@ -60,6 +60,9 @@ if TYPE_CHECKING:
 
 _NO_FAULTS: Final[Mapping[int, Failed]] = {}
 
+_NAMED_PREFIXES_MAX: Final = 20
+"""Enough for an application and its recipes. A response repeats the list for each refused key."""
+
 NO_RESERVATION: Final = forbidden("a token that is limited to prefixes may not reserve disk space")
 """Each big upload with such a token gets this refusal and continues, so it is not audited."""
 
@@ -333,7 +336,10 @@ def _outside_prefixes(access: Access, what: str, key: bytes) -> Failed:
     allowed = access.read if what == "read" else access.write
     if key.startswith(allowed):  # so `model_access` has refused it
         return forbidden(f"{access.name!r} may not {what} the lists of another model")
-    under = ", ".join(repr(prefix.decode("utf-8", "replace")) for prefix in allowed[:5])
+    named = allowed[:_NAMED_PREFIXES_MAX]
+    under = ", ".join(repr(prefix.decode("utf-8", "replace")) for prefix in named)
+    if len(allowed) > len(named):
+        under += f" and {len(allowed) - len(named)} more"
     possible = f"keys under {under}" if under else "no keys"
     shown_key = key[:64].decode("utf-8", "replace")
     return forbidden(f"{access.name!r} may not {what} {shown_key!r}: it may {what} {possible}")

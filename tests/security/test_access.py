@@ -82,6 +82,12 @@ def test_operations_need_their_permission(op, allowed):
         assert refused is None or refused.code is Code.FORBIDDEN
 
 
+@pytest.mark.parametrize(("count", "end"), [(8, "'07:'"), (20, "'19:'"), (23, "'19:' and 3 more")])
+def test_a_refusal_lists_all_prefixes_or_counts_the_rest(count, end):
+    access = Access("app", read=tuple(b"%02d:" % number for number in range(count)))
+    assert refusal(access, Get(b"other")).detail.endswith(end)
+
+
 def test_a_gate_refuses_the_operations_that_it_leaves_out():
     ops = [Get(b"a:1"), Put(b"a:1", VALUE), Get(b"b:1")]
     gate = Gate(READER, Request(7, 1, 5, False, 100, 0, ops, []))
