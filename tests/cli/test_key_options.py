@@ -76,3 +76,12 @@ def test_a_repeated_table_and_replaced_rows_get_remarks(db, tmp_path):
     assert (status, db.get("1")) == (0, {"a": "1", "b": "2"})
     assert "kvstore: --table is repeated" in text
     assert "--key FIELD,FIELD" in text
+
+
+def test_the_remark_on_a_repeated_key_names_the_form_for_several_fields(db, tmp_path):
+    (tmp_path / "rows.csv").write_text("a,b\n1,2\n")
+    status, text = run("load", tmp_path / "rows.csv", "--key", "a", "--key", "b")
+    assert (status, db.get("2")) == (0, {"a": "1", "b": "2"})
+    assert (
+        "only the last one counts: 'b'. To combine several fields, write --key FIELD,FIELD" in text
+    )

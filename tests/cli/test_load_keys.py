@@ -13,7 +13,9 @@ ROWS = [{"a": 7, "b": 2.0}, {"a": "x:y", "b": "z"}, {"a": "x", "b": "y:z"}]
 TABS = "7\t2\nx:y\tz\nx\ty:z\n"
 COMMAS = TABS.replace("\t", ",")
 FILES = {
-    "only key columns": ("a,b\n" + COMMAS, {"delimiter": ","}),
+    "only key columns": ("a,b\n" + COMMAS, {}),
+    "only key columns, below a title": ("Sales\nA,B\n" + COMMAS, {}),
+    "only key columns, in a comment": ("# a,b\n" + COMMAS, {"comment": "#"}),
     "title and capitals": ("Sales\nA\tB\n" + TABS, {}),
     "header in a comment": ("# a\tb\n" + TABS, {"comment": "#"}),
     "no header": (COMMAS, {"columns": "a,b"}),
@@ -60,14 +62,43 @@ def test_a_field_with_a_comma_in_its_name_wins(content):
     assert list(good) == ["x:y"]
 
 
-@pytest.mark.parametrize("column", ["City, State", "a,b"])
-def test_a_single_column_with_a_comma_in_its_name_is_not_split(column):
+def test_a_single_column_with_a_comma_and_a_space_in_its_name_is_not_split():
     notes = []
+    column = "City, State"
     content = f"{column}\nAustin, TX\nBerlin\tBE\n"
     good, _ = read(content, column, notes=notes)
     assert list(good) == ["Austin, TX", "Berlin\tBE"]
     assert "--delimiter ," in notes[0]
     assert list(read(f"{column}\n1,2\n", column, delimiter=",")[0]) == ["1:2"]
+
+
+@pytest.mark.parametrize("header", ["a,b", "A,B", "a,b  ", "a,b\r", "\ufeffa,b"])
+def test_a_join_table_is_split_with_a_remark(header):
+    notes = []
+    assert list(read(f"{header}\n1,10\n2,10\n", "a,b", notes=notes)[0]) == ["1:10", "2:10"]
+    (remark,) = notes
+    assert "2 columns" in remark
+    assert "--delimiter tab" in remark
+
+
+@pytest.mark.parametrize(
+    ("content", "options"),
+    [
+        ('"a,b"\n"1,10"\n', {}),
+        ("a,b\n1,10\n", {"delimiter": "tab"}),
+        ("sep=;\na,b\n1,10\n", {}),
+        ("a,b;c\n1,10;x\n", {}),
+        ("a,b;\n1,10;\n", {}),
+        ("a,b\n1,10\n", {"name": "rows.tsv"}),
+        ("a,b\n1,10\n", {"form": "mysql"}),
+    ],
+)
+def test_a_quoted_name_or_another_delimiter_keeps_one_column(content, options):
+    assert list(read(content, "a,b", **options)[0]) == ["1,10"]
+
+
+def test_a_space_after_any_comma_keeps_one_column():
+    assert list(read("a,b, c\n1,2, 3\n", "a,b, c")[0]) == ["1,2, 3"]
 
 
 def test_a_row_is_left_out_only_if_all_key_fields_are_empty():

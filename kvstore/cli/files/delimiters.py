@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from kvstore.cli.files.source import Line, Source
 
 DELIMITERS: Final = (",", ";", "\t", "|")
+TAB_SUFFIXES: Final = (".tsv", ".tab")
 _PIPE_LINES: Final = 20
 """Number of lines to sample from a pipe if its first line has several possible delimiters."""
 _COMMA_IN_VALUE: Final = re.compile(r'[^,]*(\d,\d|, |"[^,]*,)')
@@ -79,16 +80,16 @@ def find_delimiter(
         # probably the real delimiter.
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 
-    suffix = source.suffix.removeprefix(".")
-    if is_in_keys("\t") or ("\t" in best and suffix in ("tsv", "tab")):
+    suffix = source.suffix
+    if is_in_keys("\t") or ("\t" in best and suffix in TAB_SUFFIXES):
         return "\t", lines
-    if mysql and "\t" in best and suffix != "csv":
+    if mysql and "\t" in best and suffix != ".csv":
         chosen = "\t"  # the default of MySQL
     others = [other for other in best if other != chosen]
     for other in others:
         if other == "\t":
-            is_likely = suffix != "csv"
-        elif other == ";" or (other == "|" and suffix != "csv"):
+            is_likely = suffix != ".csv"
+        elif other == ";" or (other == "|" and suffix != ".csv"):
             is_likely = is_in_keys(other) and all(map(_COMMA_IN_VALUE.match, texts))
         else:
             is_likely = False
