@@ -42,7 +42,9 @@ _OPERATIONS: Final = {
     **dict.fromkeys(
         ("get", "get_entry", "put", "delete", "incr", "touch", "update", "open"), "key"
     ),
-    **dict.fromkeys(("scan", "scan_entries", "scan_page", "count", "delete_prefix"), "prefix"),
+    **dict.fromkeys(
+        ("scan", "scan_entries", "scan_page", "scan_level", "count", "delete_prefix"), "prefix"
+    ),
     **dict.fromkeys(("get_many", "put_many", "delete_many", "batch", "transact"), ""),
 }
 """The traced methods, each with its first parameter if that is a key or a prefix."""

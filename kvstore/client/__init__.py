@@ -16,6 +16,7 @@ from kvstore.client.large_values.files import ValueReader, ValueWriter
 from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import Entry, Key, LargeValue
 from kvstore.client.scanning import ScanPage
+from kvstore.client.scanning.levels import LevelPage
 from kvstore.client.sync import Client, connect
 from kvstore.client.transactions.aio import AsyncTransaction
 from kvstore.client.transactions.sync import Transaction
@@ -37,6 +38,7 @@ __all__ = [
     "Key",
     "KeyMapping",
     "LargeValue",
+    "LevelPage",
     "ScanPage",
     "Transaction",
     "Transport",

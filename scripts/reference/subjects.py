@@ -26,7 +26,8 @@ SUBJECTS: Final = {
     "scans": Subject(
         "Scans",
         "python.md",
-        "Client.scan Client.scan_entries Client.scan_page Client.count ScanPage",
+        "Client.scan Client.scan_entries Client.scan_page Client.scan_level Client.count ScanPage"
+        " LevelPage",
     ),
     "transactions": Subject(
         "Transactions", "transactions.md", "Client.transact Client.batch Transaction"

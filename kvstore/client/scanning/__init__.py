@@ -1,7 +1,8 @@
 """Scans: reading all keys with a prefix or in a range, page by page.
 
 `walk` holds the state of a scan, `ordered` merges slots in key order, and `ranges` and `cursors`
-say where a scan starts and ends. `ScanPage` is defined here because pickles name this module.
+say where a scan starts and ends. `levels` groups keys by a separator. `ScanPage` is defined here
+because pickles name this module.
 """
 
 from __future__ import annotations
