@@ -9,7 +9,6 @@ it again completes the recovery.
 from __future__ import annotations
 
 import asyncio
-import sys
 import textwrap
 from collections import defaultdict
 from contextlib import asynccontextmanager
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 
 from kvstore.cli.admin import by_name, find_node, learn_routes
+from kvstore.cli.confirmation import cluster_at, confirm
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options
 from kvstore.client.address import parse_url
@@ -238,9 +238,9 @@ def accept_loss(
     for paragraph in _describe(loss, survivors):
         click.echo(textwrap.fill(paragraph, 100, subsequent_indent="  ", break_on_hyphens=False))
     if loss.rescues and not plan_only:
-        if not yes and not sys.stdin.isatty():
-            raise BadRequest("nothing was changed: add --yes to accept this")
-        if not yes and not click.confirm("Accept this?", err=True):
+        target = cluster_at(survivors.routes.cluster_name, parse_url(url).seeds)
+        refusal = "nothing was changed: add --yes to accept this"
+        if not yes and not confirm("Accept this?", target, refusal=refusal):
             return ExitStatus.OK
         asyncio.run(accept())
         click.echo("These slots are served again.")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -26,6 +25,7 @@ from kvstore.cli.backups.restore_output import (
     warn_of_no_keys,
     warn_of_redis,
 )
+from kvstore.cli.confirmation import confirm, target_of
 from kvstore.cli.files.bulk import slot_count_of
 from kvstore.cli.help_layout import Command
 from kvstore.cli.key_options import PrefixOption
@@ -127,7 +127,7 @@ def restore(
         job: Preview | Restoring
         if dry_run:
             job = _dry_run(Reader(place, found), client, choice, surplus, output)
-        elif surplus is None or _confirm(surplus, choice.target, is_sure=yes):
+        elif surplus is None or _confirm(surplus, client, choice.target, is_sure=yes):
             job = Restoring(place, found, client, choice, surplus.now_ms if surplus else None)
             _restore(job, found)
             if surplus is not None and job.damage:
@@ -227,7 +227,7 @@ def _compare(surplus: Surplus, found: Backup, slot_count: int) -> None:
         raise BadRequest(f"--exact needs an intact backup: {refusal}")
 
 
-def _confirm(surplus: Surplus, prefix: bytes, *, is_sure: bool) -> bool:
+def _confirm(surplus: Surplus, client: Client, prefix: bytes, *, is_sure: bool) -> bool:
     """Print how many keys will be deleted, and return whether the user confirms.
 
     Raises:
@@ -243,14 +243,11 @@ def _confirm(surplus: Surplus, prefix: bytes, *, is_sure: bool) -> bool:
     )
     if is_sure:
         return True
-    if not sys.stdin.isatty():
-        raise BadRequest(
-            "nothing was deleted or restored: add --yes to proceed without confirmation"
-        )
+    refusal = "nothing was deleted or restored: add --yes to proceed without confirmation"
     question = (
         f"Delete {keys_text(surplus.count)}, and replace the others{below} with the backup's?"
     )
-    return click.confirm(question, err=True)
+    return confirm(question, target_of(client), refusal=refusal)
 
 
 def _delete(surplus: Surplus) -> None:

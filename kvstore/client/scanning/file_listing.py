@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from kvstore.client.core import ClientCore
     from kvstore.client.exchange import Flow
+    from kvstore.client.outcomes import Key
 
 PAGE_COST_KEYS: Final = 8
 """Approximate cost of requesting another page, expressed as a number of keys read."""
@@ -190,13 +191,19 @@ def _add_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
 
 def list_one(core: ClientCore, deadline: float, name: str) -> Flow[Listed | None]:
     """Return the listing entry of the key with exactly this name, or None if it does not exist."""
+    head = yield from read_head(core, deadline, name)
+    return None if head is None else _listed(name, head)
+
+
+def read_head(core: ClientCore, deadline: float, name: Key) -> Flow[bytes | None]:
+    """Return the start of a key's record (`Scan.heads`), or None if the key does not exist."""
     key = check_key(name)
     yield from core.ready(deadline)
     op = Scan(slot_of(key, core.table.slot_count), key, after=b"", limit=1, values=True, heads=True)
     page = yield from core.execute_one(op, key, deadline)
     if type(page) is not Page:
         refuse(page, f"look for {shown(name)}", reads=True)
-    return _listed(name, page.records[0]) if page.keys == [key] else None
+    return page.records[0] if page.keys == [key] else None
 
 
 def _listed(name: str, record: bytes) -> Listed:

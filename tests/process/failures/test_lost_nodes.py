@@ -32,6 +32,7 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
         asked = accept_loss("n2", "n3")
         assert "The copy on n1 will be used for 256 of 256 slots (0-255)" in asked.stdout
         assert "nothing was changed: add --yes" in asked.stderr
+        assert "The target is the cluster " in asked.stderr
         done = accept_loss("n2", "n3", "--yes")
         assert done.returncode == 0, done.stderr
         assert db.get_many(list(KEYS)) == KEYS
