@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from kvstore.cluster.operations import Atomic, Code, Delete, Failed, Get, Incr, Put
 from kvstore.node.ports.load_shedding import LoadShedder, head_of
+from kvstore.node.ports.quota import Quota
 from kvstore.node.routing.admission import Admission
 from kvstore.wire.frames import LENGTH_BYTES, encode_frame
 from kvstore.wire.protocol import Request, Response, RouteQuery
@@ -51,7 +52,7 @@ def test_a_frame_that_is_no_request_is_not_refused_early(body: bytes) -> None:
 @given(st.lists(st.tuples(NUMBERS, st.integers(0, 40), st.sampled_from("ab")), max_size=5))
 def test_a_cheap_refusal_equals_the_encoded_response(asked: list[tuple[int, int, str]]) -> None:
     reasons = {name: Failed(Code.OVERLOADED, name, 50) for name in "ab"}
-    turning_away = LoadShedder(Admission(lambda: 0), lambda _: None, now_ms=lambda: 0)
+    turning_away = LoadShedder(Admission(lambda: 0), Quota(), lambda _: None, now_ms=lambda: 0)
     for number, count, reason in asked:
         expected = Response(number, [reasons[reason]] * count, {})
         assert turning_away.answer(number, count, reasons[reason]) == encode_frame(expected)

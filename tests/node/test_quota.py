@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.cluster.operations import Delete, Get
 from kvstore.node.ports.quota import DEBT_ROUNDS_MAX, Quota
+from kvstore.node.routing.bulk_traffic import SLICE_OPERATIONS
 from kvstore.wire.protocol import Request, RouteQuery
 
 
@@ -30,9 +31,8 @@ class Rounds:
         self.now = 0.0
         self.quota.begin_round(self.now)
 
-    def admitted(self, frames, *, backs_off=True):
-        connection = backs_off
-        admitted, refused = self.quota.split(connection, frames, self.now, backs_off=backs_off)
+    def admitted(self, frames, connection=0):
+        admitted, refused = self.quota.split(connection, frames, self.now)
         assert len(admitted) + len(refused) == len(frames)
         return len(admitted)
 
@@ -69,23 +69,22 @@ def test_the_quota_after_a_round_with_100_requests(before, steps_s, after):
 
 
 @pytest.mark.parametrize(
-    ("frame", "backs_off", "busy_s", "admitted"),
+    ("frame", "busy_s", "admitted"),
     [
-        (request(), True, 0, 10),
-        (request(writes=False), True, 0, 10),
-        (request(retry=True), True, 0, 20),
-        (request(4), True, 0, 3),
-        (request(1_000), True, 0, 1),
-        (request(), True, 0.2, 2),
-        (request(system=True), True, 2, 100),
-        (RouteQuery(1), True, 2, 100),
-        (request(), False, 2, 100),
+        (request(), 0, 10),
+        (request(writes=False), 0, 10),
+        (request(retry=True), 0, 20),
+        (request(4), 0, 3),
+        (request(1_000), 0, 1),
+        (request(), 0.2, 2),
+        (request(system=True), 2, 100),
+        (RouteQuery(1), 2, 100),
     ],
 )
-def test_how_many_of_100_frames_a_quota_of_10_admits(frame, backs_off, busy_s, admitted):
+def test_how_many_of_100_frames_a_quota_of_10_admits(frame, busy_s, admitted):
     rounds = Rounds(10)
     rounds.work(*[0.05] * round(busy_s / 0.05))
-    assert rounds.admitted([frame] * 100, backs_off=backs_off) == admitted
+    assert rounds.admitted([frame] * 100) == admitted
     assert rounds.quota.refusals_total == 100 - admitted
     assert (rounds.quota.refused_at == rounds.now) == (admitted < 100)
 
@@ -103,15 +102,35 @@ def test_a_large_batch_delays_further_batches_but_no_single_operation(operations
     assert refused == pytest.approx(refusals, rel=0.1)
 
 
-def test_a_client_that_backs_off_may_send_as_much_as_one_that_does_not():
+@pytest.mark.parametrize(
+    ("exempt", "connections", "admitted"),
+    [([1] * 60, 1, 60), ([1] * 60, 4, 15), ([30, 30], 1, 60), ([10_000], 8, SLICE_OPERATIONS / 8)],
+)
+@pytest.mark.parametrize("busy_steps", [0, 4])
+def test_clients_with_a_quota_share_as_much_as_the_exempt_callers_send(
+    exempt, connections, admitted, busy_steps
+):
     rounds = Rounds(10)
-    rounds.admitted([request()] * 60, backs_off=False)
+    for operations in exempt:
+        rounds.quota.note_exempt(operations)
+    for connection in range(connections):
+        rounds.admitted([request()], connection)
     rounds.end(0.3)
-    assert rounds.admitted([request()] * 100) == 60
+    rounds.work(*[0.05] * busy_steps)
+    assert rounds.admitted([request()] * 100) == admitted
+
+
+def test_exempt_callers_that_have_stopped_are_forgotten():
+    rounds = Rounds(10)
+    rounds.quota.note_exempt(60)
+    for _ in range(30):
+        rounds.admitted([request()] * 100)
+        rounds.end(0.3)
+    assert rounds.admitted([request()] * 100) == 2
 
 
 def test_postponed_requests_count_only_once():
     rounds = Rounds(10)
     rounds.admitted([request()] * 10)
-    rounds.quota.refund(True, [request()] * 6)
+    rounds.quota.refund(0, [request()] * 6)
     assert rounds.admitted([request()] * 10) == 6

@@ -47,14 +47,16 @@ class Outcomes(NamedTuple):
 class LoadedCluster(CalmCluster):
     """Nodes with a small share of a core each, and clients whose work is free."""
 
-    def __init__(self, *, nodes: int = 1, cpu_share: float = CPU_SHARE, seed: int = 0) -> None:
+    def __init__(
+        self, *, nodes: int = 1, cpu_share: float = CPU_SHARE, seed: int = 0, clients: int = CLIENTS
+    ) -> None:
         quiet()
         super().__init__(SLOT_COUNT, CpuMachine, delay_seconds=0.0001, nodes=nodes)
         network = self.caller.process.network
         network.rng.seed(seed)
         self._callers = [
             Caller(self.universe, network, number, nodes, TIMEOUT_S, rng_of(seed, "caller", number))
-            for number in range(2, CLIENTS + 2)
+            for number in range(2, clients + 2)
         ]
         for caller in self._callers:  # connect to all nodes
             caller.process.spawn(caller.client.put_many({f"first:{n}": 1 for n in range(32)}))
@@ -84,7 +86,7 @@ class LoadedCluster(CalmCluster):
         calls = calls_per_s * seconds
         for number in range(calls):
             self.universe.run(begun + number / calls_per_s)
-            caller = self._callers[number % CLIENTS]
+            caller = self._callers[number % len(self._callers)]
             caller.process.spawn(call(caller, f"key:{number}"))
         self.pass_time(TIMEOUT_S + 0.5)
         assert successes.total() + errors.total() == calls, "a call has outlived its timeout"

@@ -11,13 +11,13 @@ A malformed request is not refused here; it is decoded like any other.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Annotated, Final, cast
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
 from kvstore.cluster.operations import NODE_OVERLOADED, Code, Failed
-from kvstore.node.ports.quota import ROUND_S, Quota
+from kvstore.node.ports.quota import ROUND_S
 from kvstore.node.routing.admission import RETRY_MS_MIN
 from kvstore.wire.frames import LENGTH_BYTES
 from kvstore.wire.protocol import Request, Response, tag_of
@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.node.ports.connection import Connection
+    from kvstore.node.ports.quota import Quota
     from kvstore.node.routing.admission import Admission
-    from kvstore.wire.protocol import Frame, Hello
+    from kvstore.wire.protocol import Frame
 
 _LACKS_CPU: Final = Failed(Code.OVERLOADED, f"{NODE_OVERLOADED}: it lacks CPU time", RETRY_MS_MIN)
 
@@ -67,18 +68,23 @@ class LoadShedder:
     """Refuses requests while a node is overloaded.
 
     Args:
-        admission: Decides which requests to refuse.
+        admission: Decides which requests to refuse because too many are in progress.
+        quota: Decides which requests to refuse for lack of CPU time.
         on_refusal: Called with the kind of each refusal.
         now_ms: Monotonic time in milliseconds.
     """
 
     def __init__(
-        self, admission: Admission, on_refusal: Callable[[str], None], now_ms: Callable[[], int]
+        self,
+        admission: Admission,
+        quota: Quota,
+        on_refusal: Callable[[str], None],
+        now_ms: Callable[[], int],
     ) -> None:
         self._now_ms = now_ms
         self._admission = admission
         self._on_refusal = on_refusal
-        self.quota = Quota()
+        self._quota = quota
         self._is_in_round = False
         self._refusal: Failed | None = None
         self._suffix = b""
@@ -101,8 +107,7 @@ class LoadShedder:
         if not self._is_in_round:
             self._begin_round()
         now = self._now_ms() / 1_000
-        backs_off = cast("Hello", connection.peer).backs_off
-        admitted, refused = self.quota.split(connection, frames, now, backs_off=backs_off)
+        admitted, refused = self._quota.split(connection, frames, now)
         if refused:
             for _ in refused:
                 self._on_refusal("overloaded")
@@ -112,12 +117,12 @@ class LoadShedder:
 
     def _begin_round(self) -> None:
         self._is_in_round = True
-        self.quota.begin_round(self._now_ms() / 1_000)
+        self._quota.begin_round(self._now_ms() / 1_000)
         asyncio.get_running_loop().call_later(ROUND_S, self._end_round)
 
     def _end_round(self) -> None:
         self._is_in_round = False
-        if self.quota.end_round(self._now_ms() / 1_000):
+        if self._quota.end_round(self._now_ms() / 1_000):
             self._begin_round()
 
     def answer(self, request_id: int, operations: int, refusal: Failed) -> bytes:

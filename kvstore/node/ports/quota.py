@@ -9,9 +9,11 @@ After each round, the quota is multiplied by `TARGET_S` over the round's duratio
 has no quota. Requests beyond it are refused, and their client sends fewer
 (`kvstore.client.transport.permits`).
 
-Clients that do not back off turn refusals into failed calls, so they are exempt. The quota is never
-below the number of requests that one of them has recently sent in a round. Otherwise they would
-crowd the others out.
+Callers that do not back off would turn refusals into failed calls, so they are exempt: blocking
+clients, HTTP, and nodes that forward requests. So are gets that the C extension serves, because a
+refusal would cost as much. The connections with a quota may always send as much in a round,
+together, as the exempt callers have recently sent together. With less, they would be crowded out.
+With that much for each of them, the rounds could grow without end.
 
 There is no I/O and no clock here; `ports.load_shedding` has the timer and sends the refusals.
 """
@@ -22,6 +24,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvstore.node.routing.admission import OPERATIONS_MAX
+from kvstore.node.routing.bulk_traffic import SLICE_OPERATIONS
 from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:
@@ -60,10 +63,14 @@ class Quota:
         self._used: dict[tuple[object, bool], float] = {}
         """The operations of this round, by connection and by whether they came in batches. So the
         excess of a batch delays no single operation, such as the renewal of a lock."""
-        self._exempt_requests: dict[object, int] = {}
+        self._exempt = 0
+        """The operations of exempt callers in this round."""
         self._most_used = 0.0
         self._most_exempt = 0.0
         """The highest values of those two in recent rounds."""
+        self._most_accounts = 0.0
+        """The most entries that `_used` has had in recent rounds."""
+        self._floor: float = QUOTA_MIN
         self._began_at = -inf
         self._checked_at = 0.0
         self._busy_s = 0.0
@@ -73,23 +80,29 @@ class Quota:
         decay = 0.5 ** ((now - self._began_at) / PEAK_HALF_LIFE_S)
         self._most_used *= decay
         self._most_exempt *= decay
+        self._most_accounts *= decay
+        self._exempt = 0
         self._began_at = now
         self._checked_at = now
         self._busy_s = 0.0
 
+    def note_exempt(self, operations: int) -> None:
+        """Count the operations of a request that the quota does not apply to.
+
+        Only the first slice of a large request counts. Otherwise a single batch would lift the
+        quota for seconds.
+        """
+        self._exempt += min(operations, SLICE_OPERATIONS)
+
     def split(
-        self, connection: object, frames: list[Frame], now: float, *, backs_off: bool
+        self, connection: object, frames: list[Frame], now: float
     ) -> tuple[list[Frame], list[Request]]:
         """Return the frames to handle, and the requests to refuse.
 
         Retries get twice the quota, because they settle unknown outcomes.
         """
         self._measure(now)
-        if not backs_off:
-            exempt = self._exempt_requests
-            exempt[connection] = exempt.get(connection, 0) + len(frames)
-            return frames, []
-        quota = self.operations if self._busy_s < TARGET_S else max(QUOTA_MIN, self._most_exempt)
+        quota = self.operations if self._busy_s < TARGET_S else self._floor
         admitted: list[Frame] = []
         refused: list[Request] = []
         singles = connection, False
@@ -111,9 +124,6 @@ class Quota:
 
     def refund(self, connection: object, frames: list[Frame]) -> None:
         """Stop counting frames that were just admitted, but are postponed to a later `split`."""
-        if connection in self._exempt_requests:
-            self._exempt_requests[connection] -= len(frames)
-            return
         for frame in frames:
             if type(frame) is Request and not frame.system:
                 self._used[connection, len(frame.ops) > 1] -= len(frame.ops)
@@ -124,18 +134,19 @@ class Quota:
         took_s = max(now - self._began_at, ROUND_S)
         had_requests = bool(self._used)
         self._most_used = max([self._most_used, *self._used.values()])
-        self._most_exempt = max([self._most_exempt, *self._exempt_requests.values()])
+        self._most_exempt = max(self._most_exempt, self._exempt)
+        self._most_accounts = max(self._most_accounts, len(self._used), 1)
+        self._floor = max(QUOTA_MIN, self._most_exempt / self._most_accounts)
         paid = self.operations
         if had_requests and (took_s if paid < inf else self._busy_s) > TARGET_S:
             paid = min(paid, self._most_used)  # an unused quota limits nothing
-        quota = max(QUOTA_MIN, self._most_exempt, paid * min(TARGET_S / took_s, INCREASE_FACTOR))
+        quota = max(self._floor, paid * min(TARGET_S / took_s, INCREASE_FACTOR))
         self.operations = quota if quota < OPERATIONS_MAX else inf
         self._used = {
             (connection, in_batches): min(used - paid, DEBT_ROUNDS_MAX * quota)
             for (connection, in_batches), used in self._used.items()
             if in_batches and used > paid
         }
-        self._exempt_requests = {}
         return had_requests or self.operations < inf
 
     def _measure(self, now: float) -> None:
