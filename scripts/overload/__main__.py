@@ -1,7 +1,8 @@
 """Measure parts of the overload benchmark, save their runs, and write the page from all saved runs.
 
 A closed loop is measured first, because its median sets the rates of the open loops. The other
-cases of a part, and the releases, then alternate.
+cases of a part, and the releases, then alternate. The mixtures always run with an earlier release
+too, and the program fails if one of their cells is clearly worse than in that release.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import re
 import shutil
 import sys
 from dataclasses import replace
+from functools import cache
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -19,17 +21,17 @@ import click
 import msgspec
 
 from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, number_of, source_of
+from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, RELEASES, number_of, source_of
 from scripts.common.loops import PhaseFailed
 from scripts.common.page import page_option
 from scripts.common.runner import measuring
 from scripts.compare import etcd
 from scripts.faults import slow_disk
 from scripts.overload.cases import CPU_SHARE, PARTS, Case
-from scripts.overload.report import Results, row, table_of, write_page
+from scripts.overload.mixtures import baseline_of, clearly_worse
+from scripts.overload.report import THIS, Results, row, table_of, write_page
 from scripts.overload.runs import run_case
 
-THIS: Final = "this one"
 THIS_SOURCE: Final = {THIS: CHECKOUT}
 
 
@@ -67,6 +69,17 @@ class Benchmark:
         if rows:
             click.echo(table_of(rows))
 
+    def compare(self, cases: list[Case], release: str) -> list[str]:
+        """Describe the cells of these mixtures that are clearly worse than in a release."""
+        problems = []
+        for case in cases:
+            runs, baseline = (
+                self.releases.get(each, {}).get(case.name) for each in (THIS, release)
+            )
+            cells = clearly_worse(runs, baseline) if runs and baseline else ["no runs to compare"]
+            problems += [f"{case.name}, {cell}" for cell in cells]
+        return problems
+
     def _run(self, case: Case, release: str, source: Path) -> None:
         if case.cpu_share:
             case = replace(case, cpu_share=self._cpu_share)
@@ -102,8 +115,9 @@ def _check_machine(cases: list[Case]) -> None:
         raise click.ClickException("the part plot needs etcd and the Python package aetcd")
 
 
-def _last_source(directory: Path) -> dict[str, Path]:
-    source = source_of(LAST_RELEASE, directory / "source")
+@cache
+def _source(release: str, directory: Path) -> dict[str, Path]:
+    source = source_of(release, directory / release)
     compile_gets(source)
     return {number_of(source): source}
 
@@ -115,7 +129,7 @@ def _last_source(directory: Path) -> dict[str, Path]:
 @click.option(
     "--last-release",
     is_flag=True,
-    help="Offer the tables' overloads to the last release too. The page does not show it.",
+    help="Measure the last release too. The page shows it only in the table of mixtures.",
 )
 @click.option(
     "--cpu-share",
@@ -144,7 +158,7 @@ def main(
     results: Path,
     page: Path | None,
 ) -> None:
-    """Measure bursts and lasting overloads. Takes about 20 minutes, or 30 with the last release."""
+    """Measure bursts, overloads and mixtures. Takes 35 minutes, or 50 with the last release."""
     parts = {
         name: cases
         for name, part in PARTS.items()
@@ -158,16 +172,20 @@ def main(
         raise click.ClickException(f"{results} does not exist: run without --redraw first")
     with measuring() as directory:
         benchmark = Benchmark(results, directory, cpu_share)
-        compared = THIS_SOURCE | (_last_source(directory) if last_release else {})
+        compared = THIS_SOURCE | (_source(LAST_RELEASE, directory) if last_release else {})
+        baseline = _source(baseline_of(RELEASES), directory) if "mixtures" in parts else {}
+        sources = {"plot": THIS_SOURCE, "mixtures": compared | baseline}
         for name, cases in parts.items():
             if not redraw:
-                sources = THIS_SOURCE if name == "plot" else compared
-                benchmark.measure(cases, runs or PARTS[name].runs, sources)
+                benchmark.measure(cases, runs or PARTS[name].runs, sources.get(name, compared))
             benchmark.show(cases)
     if benchmark.failures:
         raise click.ClickException("\n".join(["these runs are not valid:", *benchmark.failures]))
     if page is not None and not only:
-        write_page(page, benchmark.releases[THIS])
+        write_page(page, benchmark.releases)
+    for release in baseline:
+        if problems := benchmark.compare(parts["mixtures"], release):
+            raise click.ClickException("\n".join([f"clearly worse than {release}:", *problems]))
 
 
 if __name__ == "__main__":

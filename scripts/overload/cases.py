@@ -1,12 +1,13 @@
 """The cases of the overload benchmark, and the figures of a run.
 
 In a closed loop, each task waits for its call before it makes the next one, so the rate shows the
-capacity. In an open loop, calls begin at a fixed rate. In a burst, they all begin at once.
+capacity. In an open loop, calls begin at a fixed rate. In a burst, they all begin at once. In a
+mixture, light callers run beside such a load (`light_callers`).
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 SYNC_S: Final = 0.2
@@ -30,10 +31,17 @@ class Case:
     cpu_share: float | None = CPU_SHARE
     """Each node's share of a core. Without a limit, each fsync takes `SYNC_S` instead."""
     seconds: float = 8
+    keys_per_call: int = 1
+    mixture: str = ""
+    """The column of this load in the table of mixtures. If it is set, the light callers run too."""
+    uses_light_client: bool = False
+    """Whether the light callers' asyncio client makes this closed loop. Its batches are reads."""
 
     @property
     def name(self) -> str:
         """The name in tables and in the file of results."""
+        if self.mixture:
+            return f"beside {self.mixture}"
         if self.burst:
             load = f"{self.burst:,} from {self.clients} clients"
         elif self.tasks:
@@ -71,6 +79,15 @@ class Figures:
 
 
 @dataclass(frozen=True)
+class LightFigures:
+    """What one light caller has measured in one run."""
+
+    failed_percent: float
+    p99_s: float
+    """Of all calls, including the failed ones."""
+
+
+@dataclass(frozen=True)
 class Run:
     """The figures of a run, and its circumstances."""
 
@@ -79,6 +96,7 @@ class Run:
     """The share of a core that the busiest node has used."""
     cpu_limit: float | None
     measured_with: str
+    light: dict[str, LightFigures] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -91,8 +109,8 @@ class Part:
 
 _PUTS: Final = Case("puts", tasks=384)
 _PUTS_ON_THREE: Final = replace(_PUTS, nodes=3)
-_BATCHES: Final = Case("batches", tasks=32)
-_BATCHES_ON_THREE: Final = Case("batches", tasks=32, nodes=3)
+_BATCHES: Final = Case("batches", tasks=32, keys_per_call=20)
+_BATCHES_ON_THREE: Final = replace(_BATCHES, nodes=3)
 _HTTP: Final = Case("HTTP puts", tasks=64)
 _BURSTS: Final = [Case("puts", burst=5_000), Case("puts", burst=20_000, cpu_share=None)]
 
@@ -101,6 +119,14 @@ CURVES: Final = {
     "ringkv": _PLOTTED,
     "etcd": [replace(case, calls="etcd puts") for case in _PLOTTED],
 }
+
+MIXTURES: Final = [
+    Case("blocking puts", tasks=500, clients=500, mixture="blocking workers"),
+    Case("HTTP puts", tasks=500, mixture="HTTP callers"),
+    Case("puts", rate=8_000, mixture="asyncio flood"),
+    Case("batches", tasks=16, keys_per_call=500, mixture="large batches"),
+    Case("batches", tasks=60, keys_per_call=2_000, mixture="own batches", uses_light_client=True),
+]
 
 PARTS: Final = {
     "one-node": Part([_PUTS, *_PUTS.times(2, 5)], runs=5),
@@ -112,4 +138,5 @@ PARTS: Final = {
     "three-node-batches": Part([_BATCHES_ON_THREE, *_BATCHES_ON_THREE.times(5)]),
     "http": Part([_HTTP, *_HTTP.times(5)]),
     "threads": Part([Case("blocking puts", tasks=768, clients=48, nodes=3)]),
+    "mixtures": Part(MIXTURES, runs=5),
 }

@@ -16,18 +16,20 @@ import time
 from contextlib import AsyncExitStack
 from itertools import count
 from statistics import median
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from scripts.overload.callers import CONNECT, Outcome, Write
-from scripts.overload.cases import Case, Figures
+from scripts.overload.callers import CONNECT, Caller, Outcome
+from scripts.overload.cases import Case, Figures, LightFigures
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
 
 GENERATORS: Final = 2
 """The processes that share a load. A single one falls behind at the highest rates."""
 TIMEOUT_S: Final = 5
 BURST_TIMEOUT_S: Final = 60
-BATCH_KEYS: Final = 20
 RECOVERY_S: Final = 2
 LATER_PUTS: Final = 64
 FIRST_PUTS: Final = 16
@@ -49,12 +51,14 @@ class Record(NamedTuple):
     calls: list[Call]
     later: list[Call]
     lag_s: float
+    light: dict[str, LightFigures]
+    """The figures of each light caller that ran in this process."""
 
 
 class Load:
-    """Writes new keys with one client after another, and records the calls."""
+    """Makes calls on new keys with one client after another, and records them."""
 
-    def __init__(self, clients: list[Write], prefix: str, keys_per_call: int = 1) -> None:
+    def __init__(self, clients: list[Caller], prefix: str, keys_per_call: int = 1) -> None:
         self._clients = clients
         self._prefix = f"{prefix}:{os.getpid()}"
         self._keys_per_call = keys_per_call
@@ -134,8 +138,8 @@ async def _generate(case: Case, address: str) -> None:
         ]
         for client in clients:
             await Load([client], "first").burst(FIRST_PUTS)
-        await asyncio.to_thread(input, "connected\n")
-        load = Load(clients, "key", BATCH_KEYS if case.calls == "batches" else 1)
+        await wait_for_start()
+        load = Load(clients, "key", case.keys_per_call)
         later = Load(clients, "later")
         if case.burst:
             await load.burst(case.burst // GENERATORS)
@@ -148,20 +152,29 @@ async def _generate(case: Case, address: str) -> None:
                     LATER_PUTS / GENERATORS, seconds=1, after_s=case.seconds + RECOVERY_S
                 ),
             )
-        record = Record(load.calls, later.calls, max(load.lag_s, later.lag_s))
-        sys.stdout.buffer.write(b"done\n" + msgspec.json.encode(record) + b"\n")
-        sys.stdout.flush()
+        print_record(Record(load.calls, later.calls, max(load.lag_s, later.lag_s), light={}))
 
 
-def main(case: str, address: str) -> None:
-    """Generate the load of a case whose rate is in calls a second."""
+async def wait_for_start() -> None:
+    """Report that the clients have connected, and wait for the line that starts the load."""
+    await asyncio.to_thread(input, "connected\n")
+
+
+def print_record(record: Record) -> None:
+    """Report that the load has ended, and print its record."""
+    sys.stdout.buffer.write(b"done\n" + msgspec.json.encode(record) + b"\n")
+    sys.stdout.flush()
+
+
+def run_generator(generate: Coroutine[None, None, None]) -> None:
+    """Prepare this process for generating load, and run the coroutine."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     os.nice(3)  # the nodes must get their whole quota
     logging.disable()
     gc.disable()  # with so many tasks, collections would take much of the generator's core
-    asyncio.run(_generate(msgspec.json.decode(case, type=Case), address))
+    asyncio.run(generate)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    run_generator(_generate(msgspec.json.decode(sys.argv[1], type=Case), sys.argv[2]))

@@ -9,12 +9,14 @@ import click
 
 from scripts.common.page import table, write_markdown
 from scripts.compare.plots import COLOURS
-from scripts.overload.cases import CURVES, PARTS, Case, Run
+from scripts.overload.cases import CURVES, MIXTURES, PARTS, Case, Run
+from scripts.overload.light_callers import CALLS_PER_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+THIS: Final = "this one"
 LAG_S_MAX: Final = 0.5
 """With more lag, the generator has not offered the stated rate."""
 
@@ -46,6 +48,8 @@ def _lag_note(runs: list[Run]) -> str:
 def row(case: Case, runs: list[Run]) -> dict[str, str]:
     """Return the cells of a case, by their headings."""
     figures = [run.figures for run in runs]
+    if case.mixture:
+        return {"load": case.name} | _mixture_cells(runs)
     if case.burst:
         return {
             "load": case.name,
@@ -66,17 +70,48 @@ def row(case: Case, runs: list[Run]) -> dict[str, str]:
     }
 
 
+def _mixture_cells(runs: list[Run]) -> dict[str, str]:
+    cells = {}
+    for caller in CALLS_PER_S:
+        failed = _spread(run.light[caller].failed_percent for run in runs)
+        p99 = _spread((run.light[caller].p99_s for run in runs), digits=1)
+        cells[caller] = f"{failed} %, {p99} s"
+    return cells | {
+        "heavy load": _spread(run.figures.successes_per_s for run in runs) + " a second"
+    }
+
+
+def _table_of_mixtures(releases: dict[str, Results]) -> str:
+    """Format a table with a column for each heavy load, and a row for each caller and release."""
+    columns = {
+        release: [_mixture_cells(results[case.name]) for case in MIXTURES]
+        for release, results in releases.items()
+        if all(case.name in results for case in MIXTURES)
+    }
+    lines = [
+        [caller, release, *(cells[caller] for cells in columns[release])]
+        for caller in (*CALLS_PER_S, "heavy load")
+        for release in columns
+    ]
+    return table(["caller", "release", *(case.mixture for case in MIXTURES)], lines)
+
+
 def table_of(rows: list[dict[str, str]]) -> str:
     """Format rows that have the same headings."""
     return table([*rows[0]], ([*cells.values()] for cells in rows))
 
 
-def write_page(page: Path, results: Results) -> None:
-    """Renew each table, and the plot, if all of its cases have results."""
+def write_page(page: Path, releases: dict[str, Results]) -> None:
+    """Renew each table, and the plot, if all of its cases have results.
+
+    Only the table of mixtures shows other releases, if they have results for all of it.
+    """
+    results = releases[THIS]
     sections = {
         mark: [case for part in parts for case in PARTS[part].cases]
         for mark, parts in TABLES.items()
     }
+    sections["mixtures"] = MIXTURES
     sections["plot"] = [case for curve in CURVES.values() for case in curve]
     for mark, cases in sections.items():
         if missing := [case.name for case in cases if not results.get(case.name)]:
@@ -85,6 +120,8 @@ def write_page(page: Path, results: Results) -> None:
         if mark == "plot":
             draw(results, page.with_suffix(".svg"))
             text = f"![Successful against offered puts, for ringkv and etcd]({page.stem}.svg)\n"
+        elif mark == "mixtures":
+            text = _table_of_mixtures(releases)
         else:
             text = table_of([row(case, results[case.name]) for case in cases])
         write_markdown(page, mark, f"{text}\n{_footer([results[case.name] for case in cases])}")

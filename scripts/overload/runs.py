@@ -40,10 +40,16 @@ def run_case(case: Case, source: Path, parent: Path) -> Run:
     with ExitStack() as stack:
         folder = stack.enter_context(new_folder(parent))
         is_etcd = case.calls == "etcd puts"
-        address, pids = stack.enter_context(
+        address, http_url, pids = stack.enter_context(
             servers.etcd(folder) if is_etcd else servers.ringkv(case, source, folder)
         )
-        generators = [_start_generator(stack, case, source, address) for _ in range(GENERATORS)]
+        programs: list[tuple[str, ...]] = []
+        if not case.uses_light_client:
+            target = http_url if case.calls == "HTTP puts" else address
+            programs += [("generator", target)] * GENERATORS
+        if case.mixture:
+            programs += [("light_callers", address, http_url)]
+        generators = [_start_generator(stack, case, source, *program) for program in programs]
         for _, output in generators:
             _wait_for_line(output)
         limits = []
@@ -59,7 +65,8 @@ def run_case(case: Case, source: Path, parent: Path) -> Run:
             _wait_for_line(output, limits)
         cpu_share = max(cpu_s(pid) - before_s[pid] for pid in pids) / (time.monotonic() - begun)
         records = [msgspec.json.decode(output.readline(), type=Record) for _, output in generators]
-    run = Run(figures_of(case, records), cpu_share, case.cpu_share, measured_with())
+    light = {name: figures for record in records for name, figures in record.light.items()}
+    run = Run(figures_of(case, records), cpu_share, case.cpu_share, measured_with(), light)
     check(case, run, reached_limit=all(limit.was_reached for limit in limits))
     return run
 
@@ -67,7 +74,10 @@ def run_case(case: Case, source: Path, parent: Path) -> Run:
 def check(case: Case, run: Run, *, reached_limit: bool) -> None:
     """Raise `PhaseFailed` if nothing was done, or if the CPU limit had no effect."""
     figures = run.figures
-    if figures.failed == figures.calls and figures.later_failed == figures.later_calls:
+    has_load_failed = (
+        figures.failed == figures.calls and figures.later_failed == figures.later_calls
+    )
+    if has_load_failed and all(each.failed_percent == 100 for each in run.light.values()):
         raise PhaseFailed("no call succeeded")
     if not reached_limit:
         raise PhaseFailed("a node never reached its CPU limit")
@@ -76,12 +86,12 @@ def check(case: Case, run: Run, *, reached_limit: bool) -> None:
 
 
 def _start_generator(
-    stack: ExitStack, case: Case, source: Path, address: str
+    stack: ExitStack, case: Case, source: Path, module: str, *addresses: str
 ) -> tuple[IO[bytes], IO[bytes]]:
     """Start a generator that ends with the stack, and return its input and output."""
     encoded = msgspec.json.encode(case).decode()
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "scripts.overload.generator", encoded, address],
+        [sys.executable, "-P", "-m", f"scripts.overload.{module}", encoded, *addresses],
         env=os.environ | {"PYTHONPATH": f"{source}:{CHECKOUT}"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

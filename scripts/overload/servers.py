@@ -28,9 +28,10 @@ ETCD_ENVIRONMENT: Final = ("GOMAXPROCS=1", "GOGC=400")
 
 
 class Servers(NamedTuple):
-    """The address for the clients, and the server processes."""
+    """The addresses for the store's own clients and for HTTP, and the server processes."""
 
     address: str
+    http_url: str
     pids: list[int]
 
 
@@ -43,8 +44,7 @@ def ringkv(case: Case, source: Path, directory: Path) -> Iterator[Servers]:
     with running(cluster):
         _wait_for_balance(cluster.nodes)
         http_url = f"http://{HOST}:{cluster.nodes[0].http_port}"
-        url = http_url if case.calls == "HTTP puts" else cluster.url
-        yield Servers(url, [*map(pid_of, cluster.nodes)])
+        yield Servers(cluster.url, http_url, [*map(pid_of, cluster.nodes)])
         for node in cluster.nodes:
             node.signal(signal.SIGKILL)
 
@@ -76,7 +76,7 @@ def etcd(directory: Path) -> Iterator[Servers]:
     try:
         processes.start("etcd", command)
         processes.wait_until(lambda: _etcd_serves(port), READY_TIMEOUT_S)
-        yield Servers(f"{HOST}:{port}", processes.pids)
+        yield Servers(f"{HOST}:{port}", client, processes.pids)
     finally:
         processes.kill()
 

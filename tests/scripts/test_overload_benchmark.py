@@ -11,12 +11,14 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from scripts.common.earlier_release import CHECKOUT
+from scripts.common.earlier_release import CHECKOUT, RELEASE_0_9, RELEASE_0_10
 from scripts.common.loops import PhaseFailed
-from scripts.overload.cases import CURVES, PARTS, Case, Run
+from scripts.overload.cases import CURVES, MIXTURES, PARTS, Case, LightFigures, Run
 from scripts.overload.cpu_limit import CpuLimit
 from scripts.overload.generator import Call, Load, Record, figures_of
-from scripts.overload.report import TABLES, row, write_page
+from scripts.overload.light_callers import CALLS_PER_S, light_figures_of
+from scripts.overload.mixtures import baseline_of, clearly_worse
+from scripts.overload.report import TABLES, THIS, row, write_page
 from scripts.overload.runs import check
 
 CASE = Case("puts", rate=8, seconds=2)
@@ -32,8 +34,16 @@ LATER = [Call(4.0, 4.1, "success"), Call(4.0, 9.0, "failure")]
 
 
 def run_of(calls=CALLS, later=LATER, lag_s=0.0):
-    records = [Record(calls[::2], later[::2], 0), Record(calls[1::2], later[1::2], lag_s)]
+    records = [Record(calls[::2], later[::2], 0, {}), Record(calls[1::2], later[1::2], lag_s, {})]
     return Run(figures_of(CASE, records), cpu_share=0.1, cpu_limit=0.1, measured_with="Measured.")
+
+
+def mixture_run(failed_percent=0, p99_s=1, heavy_per_s=100):
+    """Return a run in which only the HTTP caller and the heavy load have the given figures."""
+    light = dict.fromkeys(CALLS_PER_S, LightFigures(failed_percent=0, p99_s=1))
+    light["HTTP"] = LightFigures(failed_percent, p99_s)
+    run = run_of()
+    return replace(run, light=light, figures=replace(run.figures, successes_per_s=heavy_per_s))
 
 
 def test_only_successes_that_end_in_the_second_half_count():
@@ -76,9 +86,44 @@ def test_a_collapse_is_a_valid_result():
     assert row(TWICE, [collapse])["successes a second"] == "0"
 
 
+def test_a_mixture_is_valid_if_only_light_calls_succeed():
+    run = replace(run_of(CALLS[2:4], LATER[1:]), light=mixture_run().light)
+    check(CASE, run, reached_limit=True)
+    assert row(MIXTURES[0], [run])["heavy load"] == "0 a second"
+
+
+def test_the_figures_of_a_light_caller_include_its_failed_calls():
+    calls = [*CALLS[:2], Call(1, 2, "unknown"), Call(1, 6, "failure")]
+    assert light_figures_of(calls) == LightFigures(failed_percent=50, p99_s=5)
+
+
+@pytest.mark.parametrize(
+    ("figures", "cells"),
+    [
+        ({"failed_percent": 7, "p99_s": 3, "heavy_per_s": 40}, []),
+        ({"failed_percent": 8}, ["HTTP: 8 % of the calls failed, against 2 %"]),
+        ({"p99_s": 3.1}, ["HTTP: the p99 is 3.1 s, against 1.0 s"]),
+        ({"heavy_per_s": 39}, ["heavy load: 39 successes a second, against 80"]),
+    ],
+)
+def test_a_cell_is_clearly_worse_if_its_median_is_far_from_the_worst_earlier_run(figures, cells):
+    baseline = [mixture_run(), mixture_run(p99_s=0.5), mixture_run(2, heavy_per_s=80)]
+    good = mixture_run()
+    changed = mixture_run(**figures)
+    assert [*clearly_worse([changed, good, changed], baseline)] == cells
+    assert [*clearly_worse([good, changed, good], baseline)] == []
+
+
+def test_mixtures_are_compared_with_the_last_release_unless_that_is_0_11():
+    releases = [RELEASE_0_9, RELEASE_0_10, "0.11"]
+    assert baseline_of(releases) == RELEASE_0_10
+    assert baseline_of([*releases, "0.12"]) == "0.12"
+
+
 def test_each_case_is_measured_once_and_shown():
     measured = [case.name for part in PARTS.values() for case in part.cases]
     shown = [PARTS[name].cases for names in TABLES.values() for name in names] + [*CURVES.values()]
+    shown.append(MIXTURES)
     assert sorted(measured) == sorted({case.name for cases in shown for case in cases})
 
 
@@ -86,8 +131,18 @@ def test_only_complete_tables_are_renewed(tmp_path):
     page = tmp_path / "overload.md"
     page.write_text((CHECKOUT / "docs/benchmarks/overload.md").read_text())
     cases = PARTS["bursts"].cases + PARTS["one-node"].cases
-    write_page(page, {case.name: [run_of()] for case in cases})
+    write_page(page, {THIS: {case.name: [run_of()] for case in cases}})
     assert page.read_text().count("Measured. One run.") == 1
+
+
+def test_the_table_of_mixtures_shows_each_release_that_has_all_columns(tmp_path):
+    page = tmp_path / "overload.md"
+    page.write_text((CHECKOUT / "docs/benchmarks/overload.md").read_text())
+    runs = [mixture_run(failed_percent) for failed_percent in (0, 30, 10)]
+    results = {case.name: runs for case in MIXTURES}
+    write_page(page, {THIS: results, "0.1.0": results, "0.2.0": {MIXTURES[0].name: runs}})
+    assert "| HTTP | 0.1.0 | 10 (0 to 30) %, 1.0 s |" in page.read_text()
+    assert "| 0.2.0 |" not in page.read_text()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's CPU clocks")
