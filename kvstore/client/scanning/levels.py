@@ -85,6 +85,10 @@ class LevelWalk(OrderedWalk):
     def next_level_page(self, deadline: float, limit: int) -> Flow[LevelPage]:
         """Return a page with up to `limit` more entries."""
         names, _ = yield from self.next_page_records(deadline, min(limit, PAGE_KEYS))
+        return self.as_page(names)
+
+    def as_page(self, names: list[bytes]) -> LevelPage:
+        """Divide the names that were just returned into keys and groups, and add the cursor."""
         return LevelPage(
             keys=text_keys([*filterfalse(self.is_group, names)]),
             groups=text_keys([*filter(self.is_group, names)]),
