@@ -22,12 +22,14 @@ from kvstore.http.forms import JSON
 from kvstore.http.idempotency import operation_id_of
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
-from kvstore.http.spool import Spool
+from kvstore.http.spool import UNSPOOLED_BYTES_MAX, Spool
 from kvstore.http.targets import Query
 from kvstore.http.transfers import Transfers
+from kvstore.http.turns import Turns
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
+    from concurrent.futures import Executor
 
     from kvstore.client.operation_id import OwnId
     from kvstore.cluster.topology.document import Node as Member
@@ -80,11 +82,13 @@ class AppContext:
     downloads: Transfers = field(default_factory=Transfers)
     uploads: Transfers = field(default_factory=Transfers)
     spool: Spool = field(init=False)
+    turns: Turns = field(init=False)
 
     def __post_init__(self) -> None:
-        """Create the spool from the settings."""
+        """Create the spool and the turns from the settings."""
         spool = Spool(self.settings.spool_memory_bytes_max, self.settings.spool_directory)
         object.__setattr__(self, "spool", spool)
+        object.__setattr__(self, "turns", Turns(self.client, self.settings.turns_bytes_max))
 
     @property
     def members(self) -> Sequence[Member]:
@@ -228,8 +232,36 @@ def single_header(request: web.BaseRequest, name: str) -> str | None:
     return values[0] if values else None
 
 
-async def offload(size_bytes: int, code: Callable[..., T], *arguments: object) -> T:
+async def offload(
+    size_bytes: int, code: Callable[..., T], *arguments: object, thread: Executor | None = None
+) -> T:
     """Call `code`, in a thread if the data that it processes (`size_bytes`) is large."""
     if size_bytes < OFFLOAD_BYTES_MIN:
         return code(*arguments)
-    return await asyncio.to_thread(code, *arguments)
+    return await asyncio.get_running_loop().run_in_executor(thread, code, *arguments)
+
+
+async def encoded_answer(
+    call: Call,
+    form: str,
+    size_bytes: int,
+    encode: Callable[[], bytes],
+    *,
+    has_written: bool = False,
+) -> Answer:
+    """Encode the response of a listing or batch, whose data has `size_bytes`, in its turn.
+
+    Raises:
+        ProblemError: 429, if the response is large and cannot be buffered, unless `has_written`.
+    """
+    spool = call.context.spool
+    body = await offload(size_bytes, encode, thread=call.context.turns.thread)
+    if len(body) > UNSPOOLED_BYTES_MAX:
+        await spool.wait_for_writes()  # or responses would pile up in front of a slow disk
+        if spool.is_overfull and not has_written:
+            raise ProblemError(
+                "overloaded",
+                "This node has no room for another large response: its disk is nearly full, and"
+                " other clients have not read theirs.",
+            )
+    return Answer(body=body, headers={"Content-Type": form, "Vary": "Accept"})

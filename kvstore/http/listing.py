@@ -11,25 +11,31 @@ from __future__ import annotations
 import re
 from codecs import getincrementaldecoder
 from datetime import datetime
+from functools import partial
 from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.outcomes import datetime_of, datetime_text, text_key, text_keys
 from kvstore.client.scanning.ranges import RangeUnsupported, checked_range
-from kvstore.client.scanning.walk import start_walk
+from kvstore.client.scanning.walk import WINDOW_BYTES, start_walk
 from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
-from kvstore.errors import BadRequest, CorruptValue
-from kvstore.http.context import Call, Route, offload, prefix_of
+from kvstore.errors import BadRequest, CorruptValue, SlotsMissing
+from kvstore.http.context import Call, Route, encoded_answer, prefix_of
 from kvstore.http.forms import dump, negotiate
 from kvstore.http.keys import open_record
-from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
+from kvstore.node.routing.pending_request import ANSWER_BYTES_MAX
 from kvstore.values.codec import unpack_to_show, version_to_text
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from kvstore.client.exchange import Flow
+    from kvstore.client.scanning.walk import BaseWalk
+    from kvstore.http.messages import Answer
+    from kvstore.http.turns import Turn
 
 LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1_000
@@ -37,6 +43,12 @@ LIMIT_MAX: Final = 1_000
 
 SLOTS_PER_PAGE_MAX: Final = 4_096
 """Approximate limit on the slots scanned for one page, which take tens of milliseconds."""
+
+VALUES_TURN_BYTES: Final = WINDOW_BYTES + ANSWER_BYTES_MAX
+"""Memory for a listing with values: a page that is nearly full, and one more answer of the node."""
+
+KEYS_TURN_BYTES: Final = WINDOW_BYTES
+"""Memory for a listing without values. The longest keys fill a page of this size."""
 
 PREVIEW_BYTES: Final = 160
 
@@ -82,32 +94,43 @@ async def list_keys(call: Call) -> Answer:
         )
     except BadRequest as error:
         raise ProblemError("bad-parameter", f"{error}.") from None
+    cursor_text = query.text("cursor") or None
     deadline = client.core.now() + call.timeout_s
-    try:
-        cursor_text = query.text("cursor") or None
+
+    async def page(turn: Turn) -> Answer:
         # While all nodes are up, a slot that does not answer may just be busy, so do not skip it.
         skips = may_skip and bool(call.context.node.board.down())
         walk = start_walk(
-            client.core, prefix, values=values, cursor=cursor_text, within=within, skips=skips
+            client.turn_core, prefix, values=values, cursor=cursor_text, within=within, skips=skips
         )
-        found = walk.next_page_records(deadline, limit, slots_max=SLOTS_PER_PAGE_MAX)
-        keys, records = await client.run(found)
+        keys, records = await client.run(_read_page(walk, turn, deadline, limit))
+        bytes_max = call.context.settings.answer_bytes_max
+        sizes = accumulate(map(len, records))
+        # The page ends with the first record that reaches the limit, so it is never empty.
+        fits = 1 + sum(1 for _ in takewhile(lambda size: size < bytes_max, sizes))
+        if fits < len(records):
+            walk.shorten_page(keys, records, fits)
+        listed = records if values else None
+        encode = partial(_encode_page, form, keys, listed, walk.cursor, describe, walk.skipped)
+        return await encoded_answer(call, form, sum(map(len, records)), encode)
+
+    try:
+        size_bytes = VALUES_TURN_BYTES if values else KEYS_TURN_BYTES
+        return await call.context.turns.run(page, size_bytes, deadline)
     except RangeUnsupported as error:
         raise ProblemError("bad-parameter", f"{error}.") from None
     except BadRequest as error:
         raise ProblemError("bad-cursor", f"{error}.") from None
-    bytes_max = call.context.settings.answer_bytes_max
-    sizes = accumulate(map(len, records))
-    # The page ends with the first record that reaches the limit, so it is never empty.
-    fits = 1 + sum(1 for _ in takewhile(lambda size: size < bytes_max, sizes))
-    if fits < len(records):
-        walk.shorten_page(keys, records, fits)
-    size = sum(map(len, records))
-    cursor = walk.cursor
-    encoded = await offload(
-        size, _encode_page, form, keys, records if values else None, cursor, describe, walk.skipped
-    )
-    return Answer(body=encoded, headers={"Content-Type": form, "Vary": "Accept"})
+
+
+def _read_page(
+    walk: BaseWalk, turn: Turn, deadline: float, limit: int
+) -> Flow[tuple[list[bytes], list[bytes]]]:
+    try:
+        return (yield from walk.next_page_records(deadline, limit, slots_max=SLOTS_PER_PAGE_MAX))
+    except SlotsMissing as error:
+        turn.needs(error.slots)
+        raise
 
 
 ROUTES: Final = (

@@ -28,6 +28,12 @@ if TYPE_CHECKING:
 BLOCK_BYTES: Final = 131_072
 """Size of a block of the file."""
 
+UNSPOOLED_BYTES_MAX: Final = 262_144
+"""A response with a larger body waits for its client in the spool."""
+
+EXCESS_BYTES_MAX: Final = 64 * 1_048_576
+"""If the file cannot be written and the budget is exceeded by this, the spool `is_overfull`."""
+
 _Piece = memoryview | range
 """Stored bytes: the bytes themselves, or their offsets in one block of the file."""
 
@@ -55,6 +61,16 @@ class Spool:
         Large writes are cheaper, so they are used while the file is not needed.
         """
         return BLOCK_BYTES if self.file_bytes else 8 * BLOCK_BYTES
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether so much has stayed in memory that further large responses should be refused."""
+        return self.memory_bytes > self._memory_bytes_max + EXCESS_BYTES_MAX
+
+    async def wait_for_writes(self) -> None:
+        """Wait until the writes to the file that have begun so far are done."""
+        if self.file_bytes:
+            await asyncio.wrap_future(self._thread.submit(lambda: None))
 
     async def store(self, data: memoryview) -> list[_Piece]:
         """Keep `data` in memory if it fits the budget, and otherwise write it to the file."""
@@ -125,6 +141,12 @@ class Buffer:
 
     async def read(self, size: int) -> bytes:
         """Remove and return the first `size` bytes, or all bytes if there are fewer."""
+        data = await self.peek(size)
+        self._discard(len(data))
+        return data
+
+    async def peek(self, size: int) -> bytes:
+        """Like `read`, but leave the bytes in the buffer."""
         wanted: list[_Piece] = []
         for piece in self._pieces:
             start = 0 if wanted else self._skip
@@ -132,9 +154,7 @@ class Buffer:
             size -= len(wanted[-1])
             if not size:
                 break
-        data = await self._spool.load(wanted)
-        self._discard(len(data))
-        return data
+        return await self._spool.load(wanted)
 
     async def send(self, size: int, write: Callable[[bytes | memoryview], Awaitable[None]]) -> None:
         """Pass the first `size` bytes to `write`, in pieces of `Spool.send_bytes`."""

@@ -1,0 +1,193 @@
+"""Bounds the memory of listings and batches: they take turns.
+
+Nobody knows how much a read will return. So a request reserves the most that it can need, out of a
+common budget, and waits in a FIFO queue until that is free. Its *turn* ends when its response is
+encoded. A turn never waits for an HTTP client: bodies and responses wait in the `spool`.
+
+A turn does wait for the cluster, so requests for a stopped slot could take all turns. Therefore, if
+the queue stops moving, all slots are probed. Those that do not answer are *silent*:
+
+- The turns that were running during the probe are *stuck*. They move to a second budget of the same
+  size, and the queue moves again.
+- A request that needs a silent slot gives up its turn, and waits for the slot without one. Shortly
+  before its deadline it runs anyway, and its reads of silent slots fail at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from kvstore.common.tasks import start_logged
+from kvstore.http.problems import ProblemError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from kvstore.http.cluster_client import ClusterClient
+
+T = TypeVar("T")
+
+STALL_S: Final = 0.25
+"""If requests wait, and no turn has begun for this long, the slots are probed."""
+
+PROBE_S: Final = 0.75
+"""Time within which a slot must answer a probe."""
+
+LAST_ATTEMPT_S: Final = 1.0
+"""Time before its deadline at which a request stops waiting for silent slots; at most a quarter of
+its timeout. After half of that time it stops waiting for a turn too."""
+
+
+class _NeedsSilentSlotsError(Exception):
+    def __init__(self, slots: set[int]) -> None:
+        self.slots = slots
+
+
+@dataclass(eq=False, slots=True)
+class Turn:
+    """The reservation of one request."""
+
+    size_bytes: int
+    begun: asyncio.Future[None]
+    silent: Collection[int]
+    """The slots that the request can wait for; none in its last attempt."""
+    is_stuck: bool = False
+
+    def needs(self, slots: Collection[int]) -> None:
+        """If one of these slots is silent, end the turn, to repeat the request's work later.
+
+        So call this only before the request has written anything.
+        """
+        if self.silent and (needed := {slot for slot in slots if slot in self.silent}):
+            raise _NeedsSilentSlotsError(needed)
+
+
+class Turns:
+    """The queue of all listings and batches of a node.
+
+    Args:
+        client: Probes the slots, and knows which are silent.
+        bytes_max: The budget.
+    """
+
+    def __init__(self, client: ClusterClient, bytes_max: int) -> None:
+        self._client = client
+        self._bytes_max = bytes_max
+        self._loop = asyncio.get_running_loop()
+        self._queue: deque[Turn] = deque()
+        self._running: set[Turn] = set()
+        self._used_bytes = 0
+        self._stuck_bytes = 0
+        """The part of `_used_bytes` that belongs to stuck turns."""
+        self._moved_at = 0.0
+        self.requests = 0
+        """The number of requests that have a turn, or wait."""
+        self._monitor: asyncio.Task[None] | None = None
+        self._probed = asyncio.Event()
+        self.thread: Final = ThreadPoolExecutor(1, thread_name_prefix="http-turns")
+        """Decodes and encodes for one turn at a time. Decoded values can be thirty times as large
+        as their records, and more threads would only share the GIL."""
+
+    async def run(
+        self, work: Callable[[Turn], Awaitable[T]], size_bytes: int, deadline: float
+    ) -> T:
+        """Call `work` in a turn that reserves `size_bytes`, and return its result.
+
+        Raises:
+            ProblemError: 429, if there was no turn before `deadline`, a time of the client's clock.
+        """
+        now = self._client.core.now
+        last_attempt_s = min(LAST_ATTEMPT_S, (deadline - now()) / 4)
+        may_wait = True
+        self.requests += 1
+        try:
+            while True:
+                turn = Turn(min(size_bytes, self._bytes_max), self._loop.create_future(), ())
+                try:
+                    await self._begin(turn, deadline - last_attempt_s / 2 - now())
+                    if may_wait:
+                        turn.silent = self._client.silent_slots
+                    return await work(turn)
+                except _NeedsSilentSlotsError as error:
+                    slots = error.slots
+                finally:
+                    self._end(turn)
+                may_wait = await self._wait_for(slots, deadline - last_attempt_s - now())
+        finally:
+            self.requests -= 1
+            if not self.requests and self._monitor is not None:
+                self._monitor.cancel()
+                self._monitor = None
+                self._client.silent_slots.clear()
+
+    async def _begin(self, turn: Turn, within_s: float) -> None:
+        self._queue.append(turn)
+        self._start_next()
+        if turn.begun.done():
+            return
+        if self._monitor is None:
+            self._monitor = start_logged(self._find_silent_slots(), "probes of slots")
+        try:
+            async with asyncio.timeout(within_s):
+                await turn.begun
+        except TimeoutError:
+            raise ProblemError(
+                "overloaded", "Too many listings and batches are waiting at this node."
+            ) from None
+
+    def _end(self, turn: Turn) -> None:
+        if turn in self._running:
+            self._running.remove(turn)
+            self._used_bytes -= turn.size_bytes
+            if turn.is_stuck:
+                self._stuck_bytes -= turn.size_bytes
+        self._start_next()
+
+    def _start_next(self) -> None:
+        limit = self._bytes_max + min(self._stuck_bytes, self._bytes_max)
+        while self._queue:
+            turn = self._queue[0]
+            if not turn.begun.cancelled():
+                if self._used_bytes + turn.size_bytes > limit:
+                    return
+                self._used_bytes += turn.size_bytes
+                self._running.add(turn)
+                self._moved_at = self._loop.time()
+                turn.begun.set_result(None)
+            self._queue.popleft()
+
+    async def _wait_for(self, slots: set[int], within_s: float) -> bool:
+        """Wait until none of these slots is silent; return whether that happened in time."""
+        try:
+            async with asyncio.timeout(within_s):
+                while not slots.isdisjoint(self._client.silent_slots):
+                    await self._probed.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    async def _find_silent_slots(self) -> None:
+        """Probe all slots while the queue does not move, and silent slots until they answer."""
+        client = self._client
+        while True:
+            await asyncio.sleep(STALL_S)
+            if self._queue and self._loop.time() - self._moved_at >= STALL_S:
+                running = set(self._running)
+                await client.probe(None, PROBE_S)
+                if client.silent_slots:
+                    self._mark_stuck(running & self._running)
+            elif client.silent_slots:
+                await client.probe([*client.silent_slots], PROBE_S)
+            self._probed.set()
+            self._probed.clear()
+
+    def _mark_stuck(self, turns: set[Turn]) -> None:
+        for turn in turns:
+            if not turn.is_stuck:
+                turn.is_stuck = True
+                self._stuck_bytes += turn.size_bytes
+        self._start_next()
