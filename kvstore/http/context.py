@@ -86,9 +86,12 @@ class AppContext:
 
     def __post_init__(self) -> None:
         """Create the spool and the turns from the settings."""
-        spool = Spool(self.settings.spool_memory_bytes_max, self.settings.spool_directory)
+        settings = self.settings
+        spool = Spool(
+            settings.spool_memory_bytes_max, settings.spool_directory, settings.disk_reserve_bytes
+        )
         object.__setattr__(self, "spool", spool)
-        object.__setattr__(self, "turns", Turns(self.client, self.settings.turns_bytes_max))
+        object.__setattr__(self, "turns", Turns(self.client, settings.turns_bytes_max))
 
     @property
     def members(self) -> Sequence[Member]:

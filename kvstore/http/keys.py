@@ -58,6 +58,7 @@ from kvstore.http.bodies import (
 )
 from kvstore.http.conditions import EntityTags, etag_of, parse_range, parse_tags
 from kvstore.http.context import (
+    SHORT_BODY_BYTES_MAX,
     Call,
     Route,
     check_key,
@@ -183,18 +184,18 @@ async def put(call: Call) -> Answer:
     content_type = single_header(call.request, "Content-Type") or ""
     is_raw = structured_type(content_type) is None
     size = call.request.content_length
-    is_streamed = is_raw and (size is None or size > PART_BYTES)
+    is_streamed = is_raw and (size is None or size > SHORT_BODY_BYTES_MAX)
     refuse_if_overloaded(call, is_streamed=is_streamed)
     if is_streamed:
         with closing(StreamedBody(call, await body_pieces(call))) as stream:
-            if await stream.fill(PART_BYTES + 1, call.context.settings.body_s_max) > PART_BYTES:
+            if await stream.fill(PART_BYTES + 1) > PART_BYTES:
                 return await _put_large(
                     call, stream, match, content_type or RAW, ttl, if_absent=if_absent
                 )
             refuse_if_overloaded(call)  # an ordinary value after all, which needs memory
             body = await stream.buffer.read(PART_BYTES)
     else:
-        body = await read_body(call, call.context.settings.body_bytes_max)
+        body = await read_body(call, call.context.settings.body_bytes_max, has_deadline=not is_raw)
     if wanted := digest_of(call):
         check_digest(wanted, await offload(len(body), _sha256, body))
     id_ = None

@@ -45,6 +45,8 @@ class Answer(msgspec.Struct):
         body: The content. In response to a HEAD request, only its length is sent.
         is_stream: True if this answers a HEAD request for a stream, whose length is unknown.
         keep_alive: False closes the connection after this answer.
+        awaits_body: Whether the unread rest of the request's body is discarded however long it is.
+            Some clients, such as `urllib`, read no response until they have sent everything.
         request_id: The id that identifies the request in the server's and the client's logs.
     """
 
@@ -54,6 +56,7 @@ class Answer(msgspec.Struct):
     keep_alive: bool = True
     is_stream: bool = False
     request_id: str = ""
+    awaits_body: bool = False
 
     def encode(self, head: RawRequestMessage | None, *, stays_open: bool) -> bytes:
         """Serialize the response: status line, headers and body.

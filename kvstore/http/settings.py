@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kvstore.cluster import limits
+from kvstore.common.listening import NODE_LIMITS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,13 +29,16 @@ class HttpSettings:
     head_s_max: float = 10.0
     """Timeout for a request's headers, from the start of the connection or of the request."""
     body_s_max: float = 30.0
-    """Timeout for receiving a request's body, counted from the end of the headers."""
+    """Longest pause in a request's body, and the timeout for a whole body that is no raw value."""
     answer_s_max: float = 30.0
     """Time after which a client that reads nothing of its response is disconnected."""
     keepalive_s_max: float = 75.0
     """How long a connection may be idle between requests."""
     linger_s_max: float = 1.0
-    """Time spent discarding the body of a refused request, so that the client gets the response."""
+    """Time spent discarding the body of a refused request, so that the client gets the response.
+
+    This does not limit a request that `Answer.awaits_body`.
+    """
     connections_max: int = 4_096
     """Limit on open connections. Further connections are answered with 503 and closed."""
     headers_max: int = 64
@@ -58,9 +62,13 @@ class HttpSettings:
 
     A page that reaches this size ends early.
     """
-    turns_bytes_max: int = 144 * 1_048_576
+    turns_bytes_max: int = 120 * 1_048_576
     """Memory that the running listings and batches may reserve; further ones wait (`turns`)."""
     spool_memory_bytes_max: int = 48 * 1_048_576
     """Memory for the buffers of large values and large responses; the rest goes to a file."""
     spool_directory: Path | None = None
     """Directory of that file; None for the system's temporary directory."""
+    disk_reserve_bytes: int = 0
+    """Free space below which the node refuses writes. That file does not use it."""
+    handshakes_max: int = NODE_LIMITS.pending_max
+    """Limit on accepted connections that have not completed their TLS handshake."""

@@ -4,10 +4,11 @@ All buffers of a node share a budget of memory. Bytes that do not fit go to a te
 nginx. So a slow or stalled client never holds memory for which another client would have to wait.
 
 There is one file, because the connections may use all other file descriptors. It is divided into
-blocks, and deleted when no block is in use. One thread does its I/O in order, so a block can be
-reused even while the write of a cancelled request is still running.
+blocks, shrinks when half of them are free, and is deleted when all are. One thread does its I/O in
+order, so a block can be freed even while the write of a cancelled request is still running.
 
-If the file cannot be written, the bytes stay in memory: a full disk must not stop downloads.
+The file takes at most half of the space that is free above the disk's reserve. If it cannot be
+written, the bytes stay in memory: a full disk must not stop downloads.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import tempfile
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count
 from typing import IO, TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -35,7 +37,10 @@ EXCESS_BYTES_MAX: Final = 64 * 1_048_576
 """If the file cannot be written and the budget is exceeded by this, the spool `is_overfull`."""
 
 _Piece = memoryview | range
-"""Stored bytes: the bytes themselves, or their offsets in one block of the file."""
+"""Stored bytes: the bytes themselves, or their place in a block of the file.
+
+A place begins at the block's number times `BLOCK_BYTES`. Numbers are not reused.
+"""
 
 
 class Spool:
@@ -44,15 +49,24 @@ class Spool:
     Args:
         memory_bytes_max: The budget.
         directory: Where to create the file; None for the system's temporary directory.
+        reserve_bytes: The free space that the file must not use.
     """
 
-    def __init__(self, memory_bytes_max: int, directory: Path | None) -> None:
+    def __init__(
+        self, memory_bytes_max: int, directory: Path | None, reserve_bytes: int = 0
+    ) -> None:
         self._memory_bytes_max = memory_bytes_max
         self.memory_bytes = 0
         self.file_bytes = 0
-        self._free_offsets: list[int] = []
-        self._file = _File(directory)
+        """The size of the blocks that are in use."""
+        self._block_numbers = count()
+        self._file = _File(directory, reserve_bytes)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="http-spool")
+
+    @property
+    def disk_bytes(self) -> int:
+        """The size of the file."""
+        return self._file.size_bytes
 
     @property
     def send_bytes(self) -> int:
@@ -94,11 +108,8 @@ class Spool:
         if isinstance(piece, memoryview):
             self.memory_bytes -= _held_bytes(piece)
             return
-        self._free_offsets.append(piece.start - piece.start % BLOCK_BYTES)
-        if len(self._free_offsets) * BLOCK_BYTES == self.file_bytes:
-            self._free_offsets.clear()
-            self.file_bytes = 0
-            self._thread.submit(self._file.delete)
+        self.file_bytes -= BLOCK_BYTES
+        self._thread.submit(self._file.free, piece)  # after a failure, the file shrinks later
 
     async def _store_in_file(self, data: memoryview) -> list[range]:
         blocks = [data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)]
@@ -112,11 +123,9 @@ class Spool:
         return places
 
     def _allocate(self, size: int) -> range:
-        if not self._free_offsets:
-            self._free_offsets.append(self.file_bytes)
-            self.file_bytes += BLOCK_BYTES
-        offset = self._free_offsets.pop()
-        return range(offset, offset + size)
+        self.file_bytes += BLOCK_BYTES
+        start = next(self._block_numbers) * BLOCK_BYTES
+        return range(start, start + size)
 
 
 def _held_bytes(view: memoryview) -> int:
@@ -179,35 +188,78 @@ class Buffer:
 
 
 class _File:
-    """The temporary file, which the first write creates. All methods block."""
+    """The temporary file, which the first write creates. All methods block.
 
-    def __init__(self, directory: Path | None) -> None:
+    Callers name a block by its number. Its offset changes when the file shrinks.
+    """
+
+    def __init__(self, directory: Path | None, reserve_bytes: int) -> None:
         self._directory = directory
+        self._reserve_bytes = reserve_bytes
         self._file: IO[bytes] | None = None
+        self._offsets: dict[int, int] = {}
+        """The offset of each block that is in use, by its number."""
+        self._free_offsets: list[int] = []
+        self.size_bytes = 0
 
     def write(self, places: list[range], blocks: list[memoryview]) -> None:
         directory = self._directory or tempfile.gettempdir()
-        if max(place.stop for place in places) > shutil.disk_usage(directory).free:
-            raise OSError(errno.ENOSPC, "half of the free space must remain for the store")
+        growth = max(0, len(blocks) - len(self._free_offsets)) * BLOCK_BYTES
+        room_left = shutil.disk_usage(directory).free - self._reserve_bytes - growth
+        if self.size_bytes + growth > room_left:
+            raise OSError(errno.ENOSPC, "half of the space above the reserve is for the store")
         if self._file is None:
             self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115
         for place, block in zip(places, blocks, strict=True):
-            self._file.seek(place.start)
-            if self._file.write(block) < len(block):
-                raise OSError(errno.ENOSPC, "a block was written only in part")
+            if not self._free_offsets:
+                self._free_offsets.append(self.size_bytes)
+                self.size_bytes += BLOCK_BYTES
+            offset = self._free_offsets.pop()
+            self._offsets[place.start // BLOCK_BYTES] = offset
+            self._write_at(offset, block)
 
     def read(self, pieces: list[_Piece]) -> bytes:
         return b"".join(self._read(each) if isinstance(each, range) else each for each in pieces)
 
-    def delete(self) -> None:
-        file = self._file
-        self._file = None
-        if file is not None:
+    def free(self, place: range) -> None:
+        """Release a block, and shrink the file if no more than half of it is in use."""
+        offset = self._offsets.pop(place.start // BLOCK_BYTES, None)
+        if offset is None or self._file is None:  # its write has failed, or was cancelled
+            return
+        self._free_offsets.append(offset)
+        if not self._offsets:
+            self.size_bytes = 0
+            self._free_offsets.clear()
+            file = self._file
+            self._file = None
             file.close()
+        elif len(self._free_offsets) >= len(self._offsets):
+            self._shrink(self._file)
+
+    def _shrink(self, file: IO[bytes]) -> None:
+        """Move the last blocks into the gaps, and cut off the rest of the file."""
+        size = len(self._offsets) * BLOCK_BYTES
+        self._free_offsets.sort(reverse=True)
+        for number, offset in self._offsets.items():
+            if offset >= size:
+                file.seek(offset)
+                self._write_at(self._free_offsets[-1], file.read(BLOCK_BYTES))
+                self._offsets[number] = self._free_offsets.pop()
+                self._free_offsets.insert(0, offset)  # a later move may fail
+        file.truncate(size)
+        self._free_offsets.clear()
+        self.size_bytes = size
+
+    def _write_at(self, offset: int, block: bytes | memoryview) -> None:
+        assert self._file is not None
+        self._file.seek(offset)
+        if self._file.write(block) < len(block):
+            raise OSError(errno.ENOSPC, "a block was written only in part")
 
     def _read(self, place: range) -> bytes:
         assert self._file is not None
-        self._file.seek(place.start)
+        number, skip = divmod(place.start, BLOCK_BYTES)
+        self._file.seek(self._offsets[number] + skip)
         data = self._file.read(len(place))
         if len(data) < len(place):
             raise OSError(errno.EIO, "a block of the HTTP port's temporary file cannot be read")

@@ -92,6 +92,11 @@ class Turns:
         """Decodes and encodes for one turn at a time. Decoded values can be thirty times as large
         as their records, and more threads would only share the GIL."""
 
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether a turn of this size would begin at once, and no slot is silent."""
+        is_clear = not (self._queue or self._client.silent_slots)
+        return is_clear and self._used_bytes + size_bytes <= self._bytes_max
+
     async def run(
         self, work: Callable[[Turn], Awaitable[T]], size_bytes: int, deadline: float
     ) -> T:

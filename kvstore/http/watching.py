@@ -14,6 +14,9 @@ started    ``{}``: the watch has begun; its id resumes even if nothing ever happ
 end        ``{"detail": ...}``: the node ends the stream; connect again with the last id
 ========== ==============================================================================
 
+A quiet stream gets messages with an ``id`` and no data. `EventSource` takes over such an id, and
+dispatches no event (HTML standard, 9.2.6).
+
 A "reset" among the changes has ``slots``: forget the keys of these slots, their present state
 follows. A "corrupt" one has a ``detail`` that names its key: the stored value cannot be decoded.
 """

@@ -213,16 +213,19 @@ async def test_large_bodies_at_once_are_bounded() -> None:
     """Regression: sixty batches in transit took 500 MB, and the node accepted four thousand
     more."""
     settings = HttpSettings(bodies_bytes_max=300_000)
-    large = b"x" * 200_000
+    large = b'"%b"' % (b"x" * 199_998)
     async with serving(settings=settings) as http:
         async with http.connect() as connection:
-            head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\n"
-            await connection.send(head + large[1:])
+            head = (
+                b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
+                b"Content-Length: 200000\r\n\r\n"
+            )
+            await connection.send(head + large[:-1])
             await until(lambda: bool(http.app.context.bodies), "it is being read")
             refused = await http.ask("PUT", "/v1/kv/b", large)
             assert (refused.status, refused.problem) == (429, "overloaded")
             assert (await http.ask("PUT", "/v1/kv/b", b"small")).status == 201
-            await connection.send(b"x")
+            await connection.send(large[-1:])
             assert (await connection.answer()).status == 201
         assert (await http.ask("PUT", "/v1/kv/b", large)).status == 200
         async with http.connect() as connection:
@@ -484,3 +487,15 @@ async def test_a_node_without_authentication_ignores_the_password_of_a_proxy():
     async with serving() as http:
         answer = await http.ask("GET", "/v1/kv", Authorization="Basic bm90OmhlcmU=")
         assert answer.status == 200
+
+
+async def test_a_stop_waits_for_a_request_whose_head_is_still_arriving():
+    async with serving() as http, http.connect() as arriving, http.connect() as idle:
+        await arriving.send(b"GET /v1/kv/k HTTP/1.1\r\n")
+        connections = http.runner._connections
+        await until(lambda: any(each._head_bytes for each in connections), "the head has begun")
+        stopping = asyncio.create_task(http.runner.cleanup())
+        assert await idle.ended()
+        await arriving.send(b"Host: a\r\n\r\n")
+        assert (await arriving.answer()).problem == "not-found"
+        await stopping

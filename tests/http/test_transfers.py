@@ -6,6 +6,7 @@ import random
 import socket
 import tracemalloc
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -82,6 +83,36 @@ async def test_bytes_stay_in_memory_if_the_file_cannot_be_written(tmp_path):
         await buffer.write(b"abc")
         assert spool.file_bytes == 0
         assert await buffer.read(3) == b"abc"
+
+
+async def test_the_file_leaves_half_of_the_room_above_the_reserve(tmp_path, monkeypatch):
+    reserve = 100 * BLOCK_BYTES
+    spool = Spool(0, tmp_path, reserve)
+
+    def disk_usage(_):
+        return SimpleNamespace(free=reserve + 8 * BLOCK_BYTES - spool.disk_bytes)
+
+    monkeypatch.setattr("shutil.disk_usage", disk_usage)
+    with closing(Buffer(spool)) as buffer:
+        for at in range(0, 10 * BLOCK_BYTES, BLOCK_BYTES):
+            await buffer.write(DATA[at : at + BLOCK_BYTES])
+        assert spool.disk_bytes == 4 * BLOCK_BYTES
+        assert await buffer.read(buffer.size) == DATA[: 10 * BLOCK_BYTES]
+
+
+async def test_the_file_shrinks_while_its_last_block_is_in_use_and_has_a_metric():
+    async with serving_value(0) as http:
+        spool = http.app.context.spool
+        with closing(Buffer(spool)) as last:
+            with closing(Buffer(spool)) as first:
+                await first.write(DATA)
+                await last.write(b"last")
+                assert spool.disk_bytes > len(DATA)
+            await spool.wait_for_writes()
+            assert os.fstat(spool._file._file.fileno()).st_size <= BLOCK_BYTES
+            metrics = (await http.ask("GET", "/metrics")).body
+            assert b"kvstore_http_temporary_file_bytes %d.0" % BLOCK_BYTES in metrics
+            assert await last.read(4) == b"last"
 
 
 async def test_stalled_transfers_keep_the_budget_and_block_no_others(monkeypatch):

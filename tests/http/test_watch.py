@@ -7,7 +7,8 @@ import json
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import aiohttp
 import msgspec
@@ -24,6 +25,7 @@ from kvstore.http.app import App
 from kvstore.http.cluster_client import _NodeTransport
 from kvstore.http.settings import HttpSettings
 from kvstore.http.shared_watch import Reader
+from kvstore.node.watching import PROGRESS_STEP
 from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import RouteQuery, Routes
 from tests.support.cluster_harness import running_cluster
@@ -453,3 +455,33 @@ async def test_a_watch_that_falls_back_to_its_seed_reaches_its_own_node(tmp_path
         ((_, answer),) = await links.listen(Listen([], [query], monotonic() + WAIT_S))
         links.close()
     assert isinstance(answer, Routes)
+
+
+async def next_block(events: Stream) -> bytes:
+    """Return the next message as it was sent, and skip comments."""
+    while True:
+        block = await events.response.content.readuntil(b"\n\n")
+        if not block.startswith(b":"):
+            return block
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_quiet_stream_gets_a_newer_id_without_data(stops: bool) -> None:
+    async with running() as harness, harness.client() as good, serving(view=harness.node) as http:
+        at_http = cast("Harness", SimpleNamespace(http_port=http.port))
+        async with stream(at_http, "{a}quiet") as events:
+            started = await events.message()
+            await good.ask([Put(b"{a}other", VALUE)] * PROGRESS_STEP)
+            if stops:
+                await asyncio.sleep(shared_watch.PROGRESS_S / 2)  # in virtual time
+                http.app.end_watches()
+            async with asyncio.timeout(WAIT_S):
+                name, token = (await next_block(events)).decode().split()
+            assert name == "id:"
+            assert token != started.id
+            assert not any(each._buffer for each in http.app.context.watches)
+        await good.ask([Put(b"{a}quiet", VALUE)])
+        async with stream(harness, "{a}quiet", token) as resumed:
+            await resumed.message()
+            (change,), _ = await resumed.changes(1)
+            assert (change["type"], change["key"]) == ("put", "{a}quiet")

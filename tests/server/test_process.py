@@ -22,9 +22,12 @@ from kvstore.server.process import (
     _uncaught,
     run_node,
 )
-from kvstore.server.settings import NodeSettings
+from kvstore.server.settings import NodeSettings, load_settings
+from kvstore.server.supervisor import link
 from kvstore.storage.datadir import DataDir, DataDirError
 from kvstore.storage.engine import EngineError, EngineSyncError, TableDamage
+from tests.support.http_harness import serving
+from tests.support.node_harness import running
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -212,3 +215,17 @@ def test_a_node_that_may_open_few_files_says_so(monkeypatch: pytest.MonkeyPatch)
     (facts,) = warnings
     assert facts["clients"] == 32
     assert "ulimit" in facts["fix"]
+
+
+@pytest.mark.virtual_time
+async def test_heartbeats_go_on_during_the_stop_delay(tmp_path, monkeypatch):
+    lines = []
+    monkeypatch.setenv(link.SUPERVISED_VARIABLE, "1")
+    monkeypatch.setattr(link, "_write", lines.append)
+    settings = load_settings({"stop_delay_s": 5}, {}, None)
+    stop = asyncio.Event()
+    stop.set()
+    async with running() as real, serving(view=real.node) as http:
+        with DataDir.open(tmp_path) as directory:
+            await process._serve_until_stopped(real.node, http.app, settings, directory, stop)
+    assert len(lines) >= settings.stop_delay_s / link.HEARTBEAT_S

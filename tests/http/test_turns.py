@@ -1,0 +1,170 @@
+"""Listings and batches share a memory budget, and those that wait or stall block no others."""
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+
+import pytest
+
+from kvstore.cluster.operations import Code, Failed
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.http import HttpSettings, spool
+from kvstore.http.listing import VALUES_TURN_BYTES
+from kvstore.node.routing.router import slot_for
+from kvstore.security.access import EVERYTHING
+from tests.support.fake_node import FakeNode, SlowNode
+from tests.support.http_harness import serving
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
+
+ONE_TURN = HttpSettings(turns_bytes_max=VALUES_TURN_BYTES)
+
+
+def listing(http, tag, timeout=30, more=""):
+    return http.ask("GET", f"/v1/kv?prefix=%7B{tag}%7D&values=1&timeout={timeout}{more}")
+
+
+def batch(http, operations, timeout=30, **headers):
+    body = json.dumps(operations).encode()
+    target = f"/v1/batch?timeout={timeout}"
+    return http.ask("POST", target, body, Content_Type="application/json", **headers)
+
+
+def gets(tag):
+    return [{"op": "get", "key": f"{{{tag}}}{number}"} for number in range(10)]
+
+
+def reading(http, tag, timeout=30):
+    return batch(http, gets(tag), timeout)
+
+
+def snapshot(http, tag, timeout=30):
+    return batch(http, {"atomic": True, "operations": gets(tag)[:1] + gets(tag)[2:]}, timeout)
+
+
+def writing(http, tag, timeout=30):
+    return batch(http, [{"op": "put", "key": f"{{{tag}}}w", "value": "x" * 20_000}], timeout)
+
+
+each_request = pytest.mark.parametrize("ask", [listing, reading, snapshot, writing])
+
+
+class StoppedSlotNode(FakeNode):
+    """Requests for the slot of ``{stopped}`` wait until it `serves`, or their time is over."""
+
+    def __init__(self):
+        super().__init__()
+        self.serves = asyncio.Event()
+        self.slot = slot_of(b"{stopped}", self.slot_count)
+        self.fail = lambda op: Failed(Code.UNAVAILABLE, "no quorum") if self.waits(op) else None
+
+    def waits(self, op):
+        return not self.serves.is_set() and slot_for(op, self.slot_count) == self.slot
+
+    async def submit(self, request, access=EVERYTHING):
+        if any(map(self.waits, request.ops)):
+            serving = asyncio.ensure_future(self.serves.wait())
+            try:
+                await asyncio.wait([serving], timeout=request.timeout_ms / 1_000)
+            finally:
+                serving.cancel()
+        return await super().submit(request, access)
+
+
+@each_request
+async def test_requests_beyond_the_budget_wait_and_get_429_before_their_deadline(ask):
+    node = SlowNode()
+    async with serving(node, ONE_TURN) as http:
+        turns = http.app.context.turns
+        waiting = [asyncio.create_task(ask(http, "a")) for _ in range(3)]
+        await until(lambda: turns.requests == 3, "all have arrived")
+        assert (await ask(http, "a", timeout=0.1)).problem == "overloaded"
+        assert len(turns._running) == 1
+        node.go_on.set()
+        assert [(await each).status for each in waiting] == [200] * 3
+        assert turns.has_room(VALUES_TURN_BYTES)
+
+
+async def test_callers_that_leave_give_up_their_turns():
+    async with serving(SlowNode(), ONE_TURN) as http:
+        turns = http.app.context.turns
+        waiting = [asyncio.create_task(listing(http, "a")) for _ in range(3)]
+        await until(lambda: turns.requests == 3, "all have arrived")
+        for each in waiting:
+            each.cancel()
+        await until(lambda: not turns.requests, "all have left")
+        assert turns.has_room(VALUES_TURN_BYTES)
+
+
+@each_request
+async def test_requests_for_a_stopped_slot_block_no_others_and_end_when_it_serves(ask):
+    node = StoppedSlotNode()
+    async with serving(node, ONE_TURN) as http:
+        waiting = [asyncio.create_task(ask(http, "stopped")) for _ in range(8)]
+        await until(lambda: http.app.context.turns.requests == 8, "all have arrived")
+        assert (await ask(http, "healthy", timeout=3)).status == 200
+        assert not any(each.done() for each in waiting)
+        node.serves.set()
+        for each in waiting:
+            answer = await each
+            assert answer.status == 200
+            assert b"unavailable" not in answer.body
+
+
+async def test_batches_that_have_waited_for_a_stopped_slot_still_serve_their_other_keys():
+    async with serving(StoppedSlotNode(), ONE_TURN) as http:
+        operations = [*gets("stopped"), {"op": "incr", "key": "{healthy}n"}]
+        answers = await asyncio.gather(*[batch(http, operations, timeout=5) for _ in range(8)])
+        results = [answer.json["results"] for answer in answers]
+        assert {each["status"] for result in results for each in result[:-1]} == {503}
+        assert sorted(result[-1]["value"] for result in results) == [*range(1, 9)]
+
+
+@pytest.mark.parametrize("ordered", [0, 1])
+async def test_listings_of_a_slot_that_stays_stopped_say_so(ordered):
+    async with serving(StoppedSlotNode(), ONE_TURN) as http:
+        asked = [listing(http, "stopped", 5, f"&ordered={ordered}") for _ in range(8)]
+        assert {answer.problem for answer in await asyncio.gather(*asked)} == {"unavailable"}
+
+
+async def test_the_repeat_of_a_write_with_an_unknown_outcome_needs_no_turn():
+    node = StoppedSlotNode()
+    async with serving(node, ONE_TURN) as http:
+        operations = [{"op": "put", "key": "{healthy}w", "value": "x" * 20_000}]
+        stopped = node.fail
+        node.fail = lambda _: Failed(Code.UNKNOWN, "lost")
+        (unknown,) = (await batch(http, operations, 0.1)).json["results"]
+        node.fail = stopped
+        holder = asyncio.create_task(listing(http, "stopped"))
+        await until(lambda: http.app.context.turns.requests, "the turn is taken")
+        answer = await batch(http, operations, 0.1, Idempotency_Key=unknown["operation_id"])
+        assert answer.json["results"][0]["status"] == 200
+        node.serves.set()
+        await holder
+
+
+async def test_a_client_that_neither_sends_nor_reads_holds_no_turn():
+    async with serving(settings=ONE_TURN) as http, AsyncExitStack() as stack:
+        for number in range(3):
+            await http.ask("PUT", f"/v1/kv/%7Ba%7D{number}", bytes(1_000_000))
+        reader = await stack.enter_async_context(http.connect())
+        await reader.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: a\r\n\r\n" * 4)
+        sender = await stack.enter_async_context(http.connect())
+        await sender.send(
+            b"POST /v1/batch HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
+            b"Content-Length: 100000\r\n\r\n["
+        )
+        connections = http.runner._connections
+        await until(lambda: any(each.writing_paused for each in connections), "a response waits")
+        assert (await listing(http, "b", timeout=0.1)).status == 200
+
+
+async def test_large_responses_are_refused_while_unread_ones_cannot_go_to_the_disk(monkeypatch):
+    monkeypatch.setattr(spool, "EXCESS_BYTES_MAX", -1)
+    async with serving(settings=HttpSettings(spool_memory_bytes_max=0)) as http:
+        await http.ask("PUT", "/v1/kv/%7Ba%7D0", bytes(300_000))
+        assert (await listing(http, "a")).problem == "overloaded"
+        assert (await reading(http, "a")).problem == "overloaded"
+        assert (await listing(http, "b")).status == 200
+        assert (await batch(http, [*gets("a"), {"op": "incr", "key": "n"}])).status == 200
