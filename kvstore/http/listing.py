@@ -16,6 +16,7 @@ from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.outcomes import datetime_of, datetime_text, text_key, text_keys
+from kvstore.client.scanning.levels import LevelWalk
 from kvstore.client.scanning.ranges import RangeUnsupported, checked_range
 from kvstore.client.scanning.walk import WINDOW_BYTES, start_walk
 from kvstore.cluster.large_values import decode_manifest
@@ -24,6 +25,7 @@ from kvstore.errors import BadRequest, CorruptValue, SlotsMissing
 from kvstore.http.context import Call, Route, encoded_answer, prefix_of
 from kvstore.http.forms import dump, negotiate
 from kvstore.http.keys import open_record
+from kvstore.http.levels import encode_level, separator_of
 from kvstore.http.problems import ProblemError
 from kvstore.node.routing.pending_request import ANSWER_BYTES_MAX
 from kvstore.values.codec import unpack_to_show, version_to_text
@@ -71,7 +73,7 @@ async def list_keys(call: Call) -> Answer:
     """Respond with one page of keys, and the cursor of the next page.
 
     The query parameter ``values=1`` adds each key's value. ``values=about``, which the web UI uses,
-    adds the value's type, size and first characters instead.
+    adds the value's type, size and first characters instead. ``separator`` lists one level.
 
     If a slot does not answer, the page normally ends before that slot, and the next page retries
     it. While a node is down, a request with ``skip_stopped=1`` or ``values=about`` skips such slots
@@ -88,6 +90,7 @@ async def list_keys(call: Call) -> Answer:
     may_skip = query.choice("skip_stopped", "0", _NO + _YES) in _YES or values_mode == "about"
     reverse = query.choice("reverse", "0", _NO + _YES) in _YES
     ordered = query.choice("ordered", "0", _NO + _YES) in _YES
+    separator = separator_of(query, values=values, reverse=reverse)
     try:
         within = checked_range(
             text_key(prefix), query.get("start"), query.get("stop"), reverse, ordered
@@ -100,6 +103,11 @@ async def list_keys(call: Call) -> Answer:
     async def page(turn: Turn) -> Answer:
         # While all nodes are up, a slot that does not answer may just be busy, so do not skip it.
         skips = may_skip and bool(call.context.node.board.down())
+        if separator:
+            level = LevelWalk(client.turn_core, prefix, separator, cursor=cursor_text, skips=skips)
+            names, _ = await client.run(_read_page(level, turn, deadline, limit))
+            encode = partial(encode_level, form, level, names)
+            return await encoded_answer(call, form, sum(map(len, names)), encode)
         walk = start_walk(
             client.turn_core, prefix, values=values, cursor=cursor_text, within=within, skips=skips
         )
@@ -145,6 +153,7 @@ ROUTES: Final = (
             "ordered",
             "prefix",
             "reverse",
+            "separator",
             "skip_stopped",
             "start",
             "stop",
