@@ -125,12 +125,14 @@ class TaskSet:
     """The running tasks of one owner, which cancels them when it closes."""
 
     def __init__(self) -> None:
-        self._running: set[asyncio.Task[Any]] = set()
+        self._running: dict[asyncio.Task[Any], None] = {}
+        """In the order of their start. A set's order would differ from run to run."""
 
     def add(self, task: asyncio.Task[Any]) -> None:
         """Keep a task until it ends."""
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
+        if task not in self._running:
+            self._running[task] = None
+            task.add_done_callback(self._running.pop)
 
     def cancel(self, name: str) -> None:
         """Cancel the tasks with this name."""
@@ -139,7 +141,7 @@ class TaskSet:
                 task.cancel()
 
     async def close(self) -> None:
-        """Cancel all tasks, and wait until they have ended."""
+        """Cancel all tasks in the order of their start, and wait until they have ended."""
         tasks = list(self._running)
         for task in tasks:
             task.cancel()

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.common.tasks import (
     RESTART_DELAY_S,
+    TaskSet,
     running,
     start_awaited,
     start_logged,
@@ -80,3 +81,20 @@ async def test_work_that_fails_while_it_is_cancelled_does_not_restart(caplog):
         await asyncio.sleep(0)
     assert task.cancelled()
     assert "work has failed while it was stopping" in caplog.text
+
+
+async def test_a_task_set_cancels_its_tasks_in_the_order_of_their_start():
+    cancelled = []
+
+    async def work(number):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.append(number)
+
+    tasks = TaskSet()
+    for number in range(50):
+        tasks.add(start_awaited(work(number)))
+    await asyncio.sleep(0)
+    await tasks.close()
+    assert cancelled == [*range(50)]
