@@ -1,0 +1,87 @@
+"""Concurrent calls of a new client wait for one fetch of the routing table, without polling."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvstore
+from kvstore.client.core import ClientCore
+from kvstore.client.exchange import Exchange, NotSent, Pause
+from kvstore.errors import Unavailable
+from tests.simulation.runtime.calm_cluster import CalmCluster
+from tests.support.client_bench import table
+from tests.support.fake_cluster import FakeCluster
+from tests.support.waiting import WAIT_S
+
+
+class Flag:
+    is_set = False
+
+    def set(self):
+        self.is_set = True
+
+
+@pytest.fixture
+def core():
+    core = ClientCore(["a:1"], now=lambda: 0.0)
+    core.new_signal = Flag
+    return core
+
+
+def test_a_second_call_sleeps_until_the_table_has_arrived(core):
+    first, second = core.ready(5), core.ready(3)
+    query = next(first)
+    pause = next(second)
+    assert pause.seconds == 3
+    assert not pause.until.is_set
+    with pytest.raises(StopIteration):
+        first.send([table(query.sends[0].frame.id)])
+    assert pause.until.is_set
+    assert next(second, "has ended") == "has ended"
+
+
+def is_refused(flow):
+    assert isinstance(flow.send([NotSent("a:1: connection refused")]), Pause)
+
+
+def is_denied(flow):
+    with pytest.raises(Unavailable):
+        flow.send([NotSent("a:1: another cluster", permanent=True)])
+
+
+def is_cancelled(flow):
+    flow.close()
+
+
+@pytest.mark.parametrize("end", [is_refused, is_denied, is_cancelled])
+def test_a_waiting_call_fetches_the_table_itself_if_the_first_one_gets_none(core, end):
+    first, second = core.ready(5), core.ready(5)
+    next(first)
+    pause = next(second)
+    end(first)
+    assert pause.until.is_set
+    assert isinstance(next(second), Exchange)
+
+
+def test_tasks_and_watches_are_woken_by_the_table():
+    cluster = CalmCluster(4, nodes=1)
+    db = cluster.caller.client
+
+    async def watch():
+        async with db.watch("other:"):
+            pass
+
+    async def begin_together():
+        await asyncio.gather(db.put("a", 1), db.put("b", 1), watch())
+
+    begun = cluster.universe.now
+    cluster.call(begin_together())
+    assert cluster.universe.now - begun < 0.1
+
+
+def test_threads_are_woken_by_the_table():
+    with FakeCluster(1) as fake, kvstore.connect(fake.url, timeout=10 * WAIT_S) as db:
+        with ThreadPoolExecutor(8) as threads:
+            assert len([*threads.map(db.incr, "abcdefgh", timeout=WAIT_S)]) == 8
+        assert fake.route_queries == 1
