@@ -39,7 +39,9 @@ class Priority(IntEnum):
     BEGUN = 1
     """Has an unknown outcome so far, or is the rest of a batch."""
     NORMAL = 2
-    LATE = 3
+    OVERDUE = 3
+    """Has waited for half of its time."""
+    LATE = OVERDUE  # its name in release 0.11
 
 
 class Ticket(msgspec.Struct, order=True):
@@ -89,9 +91,9 @@ class Permits:
         granted = []
         while self.used + 1 <= self.limit and self.line:
             ticket = self.line.pop(0)
-            is_late = ticket.priority is Priority.NORMAL and ticket.late_at < now
-            if is_late and self.limit < self.limit_max:
-                ticket.priority = Priority.LATE
+            is_overdue = ticket.priority is Priority.NORMAL and ticket.late_at < now
+            if is_overdue and self.limit < self.limit_max:
+                ticket.priority = Priority.OVERDUE
                 self.line.add(ticket)
             else:
                 self.used += ticket.requests
