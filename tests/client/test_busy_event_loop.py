@@ -9,7 +9,7 @@ import uvloop
 from kvstore.client.aio import AsyncClient
 from kvstore.client.core import ClientCore
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.errors import Unavailable
+from kvstore.errors import OutcomeUnknown, Unavailable
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
@@ -121,3 +121,17 @@ async def test_a_write_is_not_sent_after_its_deadline(db, node):
     with pytest.raises(Unavailable, match="event loop was busy; nothing was written"):
         await put
     assert await db.get("key") == 0
+
+
+async def test_a_write_that_was_sent_is_never_reported_as_unsent(node, core):
+    async with AsyncClient(core, StreamTransport(connect_timeout=60), timeout=60) as db:
+        await db.put("key", 0)
+        node.faults.append(lambda _: "silent")
+        put = asyncio.create_task(db.put("key", 1, timeout=0.2))
+        await until(lambda: len(node.requests) == 2, "the node has the request")
+        get = asyncio.create_task(db.get("other"))
+        await asyncio.sleep(0)  # the get is queued, but not written
+        compute(0.3)
+        with pytest.raises(OutcomeUnknown):
+            await put
+        assert await get is None

@@ -131,3 +131,17 @@ def test_r39_other_calls_are_served_while_a_snapshot_waits_for_the_disk():
         return gets
 
     assert cluster.call(gets_during_snapshot()) > 5
+
+
+@pytest.mark.parametrize("written", [0, 1])
+def test_r39_a_snapshot_waits_for_the_commit_of_any_record_that_it_shows(written):
+    cluster = CalmCluster(SLOTS)
+    db = cluster.caller.client
+    cluster.call(db.batch(dict.fromkeys(KEYS[:3], 0)))
+    slow_fsyncs(cluster, sync_s=0.2)
+    put = cluster.caller.process.spawn(db.put(KEYS[written], 1))
+    cluster.pass_time(0.05)
+    keys = KEYS[:2] + KEYS[2:3] * 1_000  # too many for the fast path, which has its own check
+    outcomes = cluster.call(read_snapshot(db, keys)).outcomes
+    assert decode_record(outcomes[written].record).value == b"\x01"
+    assert put.done()

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 
+from kvstore.cluster import request_sizes
 from kvstore.errors import KVError
 from kvstore.node.ports.quota import Quota
 from kvstore.node.routing import admission
@@ -106,17 +107,19 @@ def large_value(db, number):
 def test_small_calls_do_not_wait_behind_the_refused_large_ones_of_their_client(
     monkeypatch, large, keys
 ):
-    monkeypatch.setattr(admission, "OPERATIONS_MAX", 20)
+    monkeypatch.setattr(request_sizes, "SMALL_OPERATIONS", 4)
+    monkeypatch.setattr(admission, "SMALL_OPERATIONS", 4)
+    monkeypatch.setattr(admission, "OPERATIONS_MAX", 8)
     monkeypatch.setattr(admission, "BYTES_MAX", 20_000)
     harness = BurstHarness(nodes=1)
-    harness.set_sync_time(0.05)
+    harness.set_sync_time(0.1)
     for number in range(30):
         harness.caller.process.spawn(large(harness.db, number))
         harness.pass_time(0.001)
-    harness.pass_time(0.1)
+    harness.pass_time(0.03)
     begun = harness.universe.now
     harness.call(harness.db.put_many(dict.fromkeys(["a", "b"][:keys], 1)))
-    assert harness.universe.now - begun < 0.15
+    assert harness.universe.now - begun < 0.25
 
 
 def test_single_calls_do_not_wait_behind_the_refused_batches_of_their_client(monkeypatch):
