@@ -22,6 +22,8 @@ from kvstore.values.codec import pack_value, unpack_value
 from kvstore.values.json import dump_json, load_json
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from multidict import MultiMapping
 
 JSON: Final = "application/json"
@@ -34,6 +36,8 @@ _PRINTABLE: Final = re.compile(r"[\x20-\x7e]+")
 _QUALITY: Final = re.compile(r"0?\.[0-9]{1,9}|0\.?|1(\.0*)?", re.ASCII)
 """This accepts more than RFC 9110, 12.4.2, because Java sends ``q=.2``."""
 
+
+_ONE_BY_ONE_BYTES_MIN: Final = 524_288
 
 _BIN_LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
 """The three type codes of a byte string in MessagePack, and the size of the length that follows."""
@@ -112,6 +116,24 @@ def dump(form: str, value: Any) -> bytes:
         return dump_json(value)
     packed: bytes = msgpack.packb(value, datetime=True)
     return packed
+
+
+def dump_list(
+    form: str, name: str, items: Iterable[Any], size_bytes: int, others: Mapping[str, Any]
+) -> bytes:
+    """Encode a response document whose first member is a list of `items`, followed by `others`.
+
+    `size_bytes` is the size of the records that `items` decodes. If it is large, only one item is
+    in memory at a time, because a decoded value can be fifty times as large as its record.
+    """
+    if size_bytes < _ONE_BY_ONE_BYTES_MIN:
+        return dump(form, {name: [*items], **others})
+    encoded = [dump(form, item) for item in items]
+    document = dump(form, {name: [], **others})
+    before, _, after = document.partition(dump(form, []))
+    if form == JSON:
+        return b"".join((before, b"[", b",".join(encoded), b"]", after))
+    return b"".join((before, msgpack.Packer().pack_array_header(len(encoded)), *encoded, after))
 
 
 def stored_form(header: str, body: bytes) -> Form:

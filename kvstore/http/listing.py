@@ -23,7 +23,7 @@ from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
 from kvstore.errors import BadRequest, CorruptValue, SlotsMissing
 from kvstore.http.context import Call, Route, encoded_answer, prefix_of
-from kvstore.http.forms import dump, negotiate
+from kvstore.http.forms import dump, dump_list, negotiate
 from kvstore.http.keys import open_record
 from kvstore.http.levels import encode_level, separator_of
 from kvstore.http.problems import ProblemError
@@ -256,8 +256,9 @@ def _encode_page(
     skipped_member = {"slots_skipped": skipped} if skipped else {}
     if records is None:
         return dump(form, {"keys": text_keys(keys), "next": cursor, **skipped_member})
-    entries = [_entry(key, record, describe) for key, record in zip(keys, records, strict=True)]
-    return dump(form, {"entries": entries, "next": cursor, **skipped_member})
+    entries = (_entry(key, record, describe) for key, record in zip(keys, records, strict=True))
+    size = sum(map(len, records))
+    return dump_list(form, "entries", entries, size, {"next": cursor, **skipped_member})
 
 
 def _entry(

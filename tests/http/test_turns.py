@@ -9,6 +9,7 @@ import pytest
 from kvstore.cluster.operations import Code, Failed
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.http import HttpSettings, spool
+from kvstore.http.forms import JSON, MSGPACK, dump, dump_list
 from kvstore.http.listing import VALUES_TURN_BYTES
 from kvstore.node.routing.router import slot_for
 from kvstore.security.access import EVERYTHING
@@ -168,3 +169,12 @@ async def test_large_responses_are_refused_while_unread_ones_cannot_go_to_the_di
         assert (await reading(http, "a")).problem == "overloaded"
         assert (await listing(http, "b")).status == 200
         assert (await batch(http, [*gets("a"), {"op": "incr", "key": "n"}])).status == 200
+
+
+@pytest.mark.parametrize("form", [JSON, MSGPACK])
+@pytest.mark.parametrize("count", [0, 1, 20])
+def test_a_large_response_is_the_same_although_it_is_encoded_item_by_item(form, count):
+    items = [{"key": "[]", "value": [[], b"\x90", number]} for number in range(count)]
+    others = {"next": "[]"}
+    whole = dump(form, {"entries": items, **others})
+    assert dump_list(form, "entries", iter(items), 4_000_000, others) == whole
