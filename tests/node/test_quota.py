@@ -90,13 +90,13 @@ def test_how_many_of_100_frames_a_quota_of_10_admits(frame, busy_s, admitted):
 
 
 @pytest.mark.parametrize(("operations", "refusals"), [(35, 2), (10_000, DEBT_ROUNDS_MAX)])
-def test_a_large_batch_delays_further_batches_but_no_single_operation(operations, refusals):
+def test_a_large_batch_delays_further_large_ones_but_no_smaller_request(operations, refusals):
     rounds = Rounds(10)
     rounds.admitted([request(operations)])
     refused = 0
     rounds.end(0.15)
-    while not rounds.admitted([request(2)]):
-        assert rounds.admitted([request()])
+    while not rounds.admitted([request(20)]):
+        assert rounds.admitted([request(), request(2)]) == 2
         refused += 1
         rounds.end(0.15)
     assert refused == pytest.approx(refusals, rel=0.1)
@@ -120,9 +120,22 @@ def test_clients_with_a_quota_share_as_much_as_the_exempt_callers_send(
     assert rounds.admitted([request()] * 100) == admitted
 
 
-def test_exempt_callers_that_have_stopped_are_forgotten():
+@pytest.mark.parametrize(
+    ("operations", "admitted"), [(16, 5), (100, 50), (10_000, SLICE_OPERATIONS / 2)]
+)
+def test_small_requests_share_as_much_as_large_batches_have_got(operations, admitted):
+    rounds = Rounds(10)
+    rounds.admitted([request(operations)], connection=1)
+    rounds.admitted([request()])
+    rounds.end(0.3)
+    assert rounds.admitted([request()] * 1_000) == admitted
+    assert rounds.admitted([request(20)] * 10) == 1
+
+
+def test_exempt_callers_and_large_batches_that_have_stopped_are_forgotten():
     rounds = Rounds(10)
     rounds.quota.note_exempt(60)
+    rounds.admitted([request(60)])
     for _ in range(30):
         rounds.admitted([request()] * 100)
         rounds.end(0.3)

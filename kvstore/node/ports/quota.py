@@ -15,6 +15,9 @@ refusal would cost as much. The connections with a quota may always send as much
 together, as the exempt callers have recently sent together. With less, they would be crowded out.
 With that much for each of them, the rounds could grow without end.
 
+A large batch is admitted whole, so it can make rounds long however low the quota is. Small requests
+therefore share as much as large batches have recently got, in the same way.
+
 There is no I/O and no clock here; `ports.load_shedding` has the timer and sends the refusals.
 """
 
@@ -23,6 +26,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from kvstore.cluster.request_sizes import SMALL_OPERATIONS
 from kvstore.node.routing.admission import OPERATIONS_MAX
 from kvstore.node.routing.bulk_traffic import SLICE_OPERATIONS
 from kvstore.wire.protocol import Request
@@ -60,17 +64,22 @@ class Quota:
         """The quota of each connection."""
         self.refusals_total = 0
         self.refused_at = -inf
-        self._used: dict[tuple[object, bool], float] = {}
-        """The operations of this round, by connection and by whether they came in batches. So the
-        excess of a batch delays no single operation, such as the renewal of a lock."""
+        self._used: dict[tuple[object, bool, bool], float] = {}
+        """The operations of this round, by connection, by whether they came in batches, and by
+        whether those were large. So the excess of a batch delays no smaller request, such as the
+        renewal of a lock."""
         self._exempt = 0
         """The operations of exempt callers in this round."""
+        self._large = 0
+        """The operations of large batches in this round."""
         self._most_used = 0.0
         self._most_exempt = 0.0
-        """The highest values of those two in recent rounds."""
+        self._most_large = 0.0
+        """The highest values of those three in recent rounds."""
         self._most_accounts = 0.0
         """The most entries that `_used` has had in recent rounds."""
         self._floor: float = QUOTA_MIN
+        self._small_floor = 0.0
         self._began_at = -inf
         self._checked_at = 0.0
         self._busy_s = 0.0
@@ -80,8 +89,10 @@ class Quota:
         decay = 0.5 ** ((now - self._began_at) / PEAK_HALF_LIFE_S)
         self._most_used *= decay
         self._most_exempt *= decay
+        self._most_large *= decay
         self._most_accounts *= decay
         self._exempt = 0
+        self._large = 0
         self._began_at = now
         self._checked_at = now
         self._busy_s = 0.0
@@ -105,17 +116,20 @@ class Quota:
         quota = self.operations if self._busy_s < TARGET_S else self._floor
         admitted: list[Frame] = []
         refused: list[Request] = []
-        singles = connection, False
-        batches = connection, True
+        small_quota = max(quota, self._small_floor)
         for frame in frames:
             if type(frame) is Request and not frame.system:
                 count = len(frame.ops)
-                account = batches if count > 1 else singles
+                is_large = count > SMALL_OPERATIONS
+                account = connection, count > 1, is_large
                 used = self._used.get(account, 0)
-                if used >= quota and (not frame.retry or used >= 2 * quota):
+                limit = quota if is_large else small_quota
+                if used >= limit and (not frame.retry or used >= 2 * limit):
                     refused.append(frame)
                     continue
                 self._used[account] = used + count
+                if is_large:
+                    self._large += min(count, SLICE_OPERATIONS)
             admitted.append(frame)
         if refused:
             self.refusals_total += len(refused)
@@ -126,7 +140,11 @@ class Quota:
         """Stop counting frames that were just admitted, but are postponed to a later `split`."""
         for frame in frames:
             if type(frame) is Request and not frame.system:
-                self._used[connection, len(frame.ops) > 1] -= len(frame.ops)
+                count = len(frame.ops)
+                is_large = count > SMALL_OPERATIONS
+                self._used[connection, count > 1, is_large] -= count
+                if is_large:
+                    self._large -= min(count, SLICE_OPERATIONS)
 
     def end_round(self, now: float) -> bool:
         """Adjust the quota to the round's duration. Return whether to begin the next one now."""
@@ -135,16 +153,18 @@ class Quota:
         had_requests = bool(self._used)
         self._most_used = max([self._most_used, *self._used.values()])
         self._most_exempt = max(self._most_exempt, self._exempt)
+        self._most_large = max(self._most_large, self._large)
         self._most_accounts = max(self._most_accounts, len(self._used), 1)
         self._floor = max(QUOTA_MIN, self._most_exempt / self._most_accounts)
+        self._small_floor = self._most_large / self._most_accounts
         paid = self.operations
         if had_requests and (took_s if paid < inf else self._busy_s) > TARGET_S:
             paid = min(paid, self._most_used)  # an unused quota limits nothing
         quota = max(self._floor, paid * min(TARGET_S / took_s, INCREASE_FACTOR))
         self.operations = quota if quota < OPERATIONS_MAX else inf
         self._used = {
-            (connection, in_batches): min(used - paid, DEBT_ROUNDS_MAX * quota)
-            for (connection, in_batches), used in self._used.items()
+            (connection, in_batches, is_large): min(used - paid, DEBT_ROUNDS_MAX * quota)
+            for (connection, in_batches, is_large), used in self._used.items()
             if in_batches and used > paid
         }
         return had_requests or self.operations < inf
