@@ -1,0 +1,30 @@
+"""The limit on the data of one answer covers the reads that other nodes serve."""
+
+import msgspec
+import pytest
+
+from kvstore.cluster.operations import Found, Get, Put
+from kvstore.node.routing import router
+from kvstore.node.routing.pending_request import NO_ROOM
+from kvstore.wire.protocol import Request
+from tests.support.cluster_harness import running_cluster
+
+pytestmark = pytest.mark.virtual_time
+
+
+def request_of(ops):
+    return Request(
+        id=1, client=1, number=1, retry=False, timeout_ms=5_000, hops=0, ops=ops, seen=[]
+    )
+
+
+async def test_a_request_collects_one_full_answer_however_many_nodes_it_asks(tmp_path, monkeypatch):
+    keys = [b"%d" % number for number in range(30)]
+    value = msgspec.Raw(msgspec.msgpack.encode(bytes(600)))
+    async with running_cluster(tmp_path, "a", "b", "c") as cluster:
+        node = cluster.sites[0].node
+        await node.submit(request_of([Put(key, value) for key in keys]))
+        monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1_000)
+        response = await node.submit(request_of([*map(Get, keys)]))
+    served = [result for result in response.results if result != NO_ROOM]
+    assert [*map(type, served)] == [Found, Found]
