@@ -7,8 +7,8 @@ encoded. A turn never waits for an HTTP client: bodies and responses wait in the
 A turn does wait for the cluster, so requests for a stopped slot could take all turns. Therefore, if
 the queue stops moving, all slots are probed. Those that do not answer are *silent*:
 
-- The turns that were running during the probe are *stuck*. They move to a second budget of the same
-  size, and the queue moves again.
+- The turns that were running during the probe are *stuck*. The budget grows by their size, at most
+  by half, and the queue moves again.
 - A request that needs a silent slot gives up its turn, and waits for the slot without one. Shortly
   before its deadline it runs anyway, and its reads of silent slots fail at once.
 """
@@ -89,7 +89,7 @@ class Turns:
         self._monitor: asyncio.Task[None] | None = None
         self._probed = asyncio.Event()
         self.thread: Final = ThreadPoolExecutor(1, thread_name_prefix="http-turns")
-        """Decodes and encodes for one turn at a time. Decoded values can be thirty times as large
+        """Decodes and encodes for one turn at a time. Decoded values can be fifty times as large
         as their records, and more threads would only share the GIL."""
 
     def has_room(self, size_bytes: int) -> bool:
@@ -111,7 +111,7 @@ class Turns:
         self.requests += 1
         try:
             while True:
-                turn = Turn(min(size_bytes, self._bytes_max), self._loop.create_future(), ())
+                turn = Turn(min(size_bytes, self._bytes_max // 2), self._loop.create_future(), ())
                 try:
                     await self._begin(turn, deadline - last_attempt_s / 2 - now())
                     if may_wait:
@@ -153,7 +153,7 @@ class Turns:
         self._start_next()
 
     def _start_next(self) -> None:
-        limit = self._bytes_max + min(self._stuck_bytes, self._bytes_max)
+        limit = self._bytes_max + min(self._stuck_bytes, self._bytes_max // 2)
         while self._queue:
             turn = self._queue[0]
             if not turn.begun.cancelled():

@@ -19,7 +19,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
-ONE_TURN = HttpSettings(turns_bytes_max=VALUES_TURN_BYTES)
+TWO_TURNS = HttpSettings(turns_bytes_max=2 * VALUES_TURN_BYTES)
 
 
 def listing(http, tag, timeout=30, more=""):
@@ -76,19 +76,19 @@ class StoppedSlotNode(FakeNode):
 @each_request
 async def test_requests_beyond_the_budget_wait_and_get_429_before_their_deadline(ask):
     node = SlowNode()
-    async with serving(node, ONE_TURN) as http:
+    async with serving(node, TWO_TURNS) as http:
         turns = http.app.context.turns
         waiting = [asyncio.create_task(ask(http, "a")) for _ in range(3)]
         await until(lambda: turns.requests == 3, "all have arrived")
         assert (await ask(http, "a", timeout=0.1)).problem == "overloaded"
-        assert len(turns._running) == 1
+        assert len(turns._running) == 2
         node.go_on.set()
         assert [(await each).status for each in waiting] == [200] * 3
         assert turns.has_room(VALUES_TURN_BYTES)
 
 
 async def test_callers_that_leave_give_up_their_turns():
-    async with serving(SlowNode(), ONE_TURN) as http:
+    async with serving(SlowNode(), TWO_TURNS) as http:
         turns = http.app.context.turns
         waiting = [asyncio.create_task(listing(http, "a")) for _ in range(3)]
         await until(lambda: turns.requests == 3, "all have arrived")
@@ -101,7 +101,7 @@ async def test_callers_that_leave_give_up_their_turns():
 @each_request
 async def test_requests_for_a_stopped_slot_block_no_others_and_end_when_it_serves(ask):
     node = StoppedSlotNode()
-    async with serving(node, ONE_TURN) as http:
+    async with serving(node, TWO_TURNS) as http:
         waiting = [asyncio.create_task(ask(http, "stopped")) for _ in range(8)]
         await until(lambda: http.app.context.turns.requests == 8, "all have arrived")
         assert (await ask(http, "healthy", timeout=3)).status == 200
@@ -114,7 +114,7 @@ async def test_requests_for_a_stopped_slot_block_no_others_and_end_when_it_serve
 
 
 async def test_batches_that_have_waited_for_a_stopped_slot_still_serve_their_other_keys():
-    async with serving(StoppedSlotNode(), ONE_TURN) as http:
+    async with serving(StoppedSlotNode(), TWO_TURNS) as http:
         operations = [*gets("stopped"), {"op": "incr", "key": "{healthy}n"}]
         answers = await asyncio.gather(*[batch(http, operations, timeout=5) for _ in range(8)])
         results = [answer.json["results"] for answer in answers]
@@ -124,40 +124,42 @@ async def test_batches_that_have_waited_for_a_stopped_slot_still_serve_their_oth
 
 @pytest.mark.parametrize("ordered", [0, 1])
 async def test_listings_of_a_slot_that_stays_stopped_say_so(ordered):
-    async with serving(StoppedSlotNode(), ONE_TURN) as http:
+    async with serving(StoppedSlotNode(), TWO_TURNS) as http:
         asked = [listing(http, "stopped", 5, f"&ordered={ordered}") for _ in range(8)]
         assert {answer.problem for answer in await asyncio.gather(*asked)} == {"unavailable"}
 
 
 async def test_the_repeat_of_a_write_with_an_unknown_outcome_needs_no_turn():
     node = StoppedSlotNode()
-    async with serving(node, ONE_TURN) as http:
+    async with serving(node, TWO_TURNS) as http:
         operations = [{"op": "put", "key": "{healthy}w", "value": "x" * 20_000}]
         stopped = node.fail
         node.fail = lambda _: Failed(Code.UNKNOWN, "lost")
         (unknown,) = (await batch(http, operations, 0.1)).json["results"]
         node.fail = stopped
-        holder = asyncio.create_task(listing(http, "stopped"))
-        await until(lambda: http.app.context.turns.requests, "the turn is taken")
+        holders = asyncio.gather(listing(http, "stopped"), listing(http, "stopped"))
+        await until(lambda: http.app.context.turns.requests == 2, "the turns are taken")
         answer = await batch(http, operations, 0.1, Idempotency_Key=unknown["operation_id"])
         assert answer.json["results"][0]["status"] == 200
         node.serves.set()
-        await holder
+        await holders
 
 
 async def test_a_client_that_neither_sends_nor_reads_holds_no_turn():
-    async with serving(settings=ONE_TURN) as http, AsyncExitStack() as stack:
+    async with serving(settings=TWO_TURNS) as http, AsyncExitStack() as stack:
         for number in range(3):
             await http.ask("PUT", f"/v1/kv/%7Ba%7D{number}", bytes(1_000_000))
-        reader = await stack.enter_async_context(http.connect())
-        await reader.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: a\r\n\r\n" * 4)
+        for _ in range(2):
+            reader = await stack.enter_async_context(http.connect())
+            await reader.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: a\r\n\r\n" * 4)
         sender = await stack.enter_async_context(http.connect())
         await sender.send(
             b"POST /v1/batch HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
             b"Content-Length: 100000\r\n\r\n["
         )
         connections = http.runner._connections
-        await until(lambda: any(each.writing_paused for each in connections), "a response waits")
+        await until(lambda: sum(each.writing_paused for each in connections) == 2, "both wait")
+        assert not http.app.context.turns.requests
         assert (await listing(http, "b", timeout=0.1)).status == 200
 
 
