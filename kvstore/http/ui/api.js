@@ -40,12 +40,15 @@ export function keyPath(key, query = {}, below = "") {
   return `v1/kv/${isDots ? "" : encodeURIComponent(key)}${below}${parameters && `?${parameters}`}`;
 }
 
-// Returns a sorted page of keys with type, size and preview. During an outage the node waits for
-// stopped slots for most of the timeout, so the first attempt has a short one.
-export async function entriesOf(query) {
-  const path = `v1/kv?${new URLSearchParams({ ...query, ordered: 1, values: "about" })}`;
+// Returns a page of a listing. During an outage the node waits for stopped slots for most of the
+// timeout, so the first attempt has a short one.
+export async function pageOf(query) {
+  const path = `v1/kv?${new URLSearchParams({ ...query, skip_stopped: 1 })}`;
   return (await ask(`${path}&timeout=2`).catch(() => ask(path))).json();
 }
+
+// Returns a sorted page of keys with type, size and preview.
+export const entriesOf = (query) => pageOf({ ...query, ordered: 1, values: "about" });
 
 // The entry of one key as a list has it; undefined if there is no such key.
 export async function entryOf(key) {

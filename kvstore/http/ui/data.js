@@ -1,13 +1,17 @@
-// Lists keys by prefix, each with its type, size, expiry and first characters. The value opens beside
-// the list, or on a telephone right below its key.
+// Lists one level of keys, or in a search all keys with a prefix. Each key has its type, size, expiry
+// and first characters. The value opens beside the list, or on a telephone right below its key.
 
 import { entriesOf, entryOf } from "./api.js";
-import { $, bytes, element, expiry, keyText } from "./text.js";
+import { levelOf, showPath } from "./levels.js";
+import { $, bytes, element, expiry, keyText, sortKey } from "./text.js";
 import { closeValue, createValue, mayLeave, openValue } from "./value.js";
 
 const TYPING_MS = 250;
 const narrow = matchMedia("(max-width: 60rem)");
 
+let prefix = ""; // the search field cannot hold it, because it drops line breaks
+let separator = ":";
+let isSearch = false;
 let cursor = null;
 let asked = 0;
 let openKey = null;
@@ -20,6 +24,8 @@ export async function startBrowser(state, draw) {
   };
   let typing = 0;
   $("prefix").addEventListener("input", () => {
+    prefix = $("prefix").value;
+    isSearch = prefix !== "";
     beginSearch();
     clearTimeout(typing);
     typing = setTimeout(() => list(false), TYPING_MS);
@@ -27,7 +33,25 @@ export async function startBrowser(state, draw) {
   $("search").addEventListener("submit", (event) => {
     event.preventDefault();
     clearTimeout(typing);
+    isSearch = true;
     list(false);
+  });
+  const enter = (level) => {
+    clearTimeout(typing);
+    $("prefix").value = prefix = level;
+    isSearch = false;
+    list(false);
+  };
+  $("separators").addEventListener("click", ({ target }) => {
+    if (!target.matches("button")) return;
+    separator = target.value;
+    enter(prefix);
+  });
+  $("list").addEventListener("click", ({ target }) => {
+    const level = target.closest("#path button, li.group")?.prefixOfLevel;
+    if (level === undefined) return;
+    enter(level);
+    $("path").lastChild.focus(); // the button that was pressed is gone
   });
   $("more").addEventListener("click", () => list(true));
   $("new").addEventListener("click", () => {
@@ -40,10 +64,13 @@ export async function startBrowser(state, draw) {
     const row = target.closest("li[data-name]");
     if (row && !target.closest("#value") && mayLeave()) open(row);
   });
-  const open = (row) => {
-    remember(row.dataset.name);
+  const open = async (row) => {
+    const key = row.dataset.name;
+    remember(key);
     place(row);
-    return openValue(row.about, { locate, changed });
+    const hasDetails = row.about.version || row.about.problem;
+    const about = hasDetails ? row.about : await entryOf(key).catch(() => null);
+    if (key === openKey) await openValue(about ?? row.about, { locate, changed });
   };
   $("browser").addEventListener("keydown", ({ key }) => {
     if (key !== "Escape" || !mayLeave()) return;
@@ -55,7 +82,9 @@ export async function startBrowser(state, draw) {
   narrow.addEventListener("change", () => place(openRow()));
   const followAddress = async () => {
     const wanted = new URLSearchParams(location.hash.slice(1));
-    $("prefix").value = wanted.get("prefix") ?? "";
+    $("prefix").value = prefix = wanted.get("prefix") ?? "";
+    separator = wanted.get("separator") || ":";
+    isSearch = prefix !== "" && !wanted.get("separator");
     await list(false);
     const key = wanted.get("key");
     const about = key && (rowOf(key)?.about ?? await entryOf(key).catch(() => null)); // it may be on a later page
@@ -70,12 +99,9 @@ export async function startBrowser(state, draw) {
 const rowOf = (key) => [...$("keys").children].find((row) => row.dataset.name === key);
 const openRow = () => rowOf(openKey);
 
-// Returns a string with one character for each byte of the key, which sorts as the node sorts keys.
-const sortKey = ({ key }) => (key.$bytes ? atob(key.$bytes) : String.fromCharCode(...new TextEncoder().encode(key)));
-
 // Adds a key at its place. A key that was created or linked to may belong to a later page.
 function insert(about) {
-  if (rowOf(about.key)) return;
+  if (!about.isGroup && rowOf(about.key)) return;
   const earlier = [...$("keys").children].findLast((row) => row.about && sortKey(row.about) < sortKey(about));
   if (earlier) earlier.after(item(about));
   else $("keys").prepend(item(about));
@@ -86,7 +112,8 @@ function remember(key) {
   openRow()?.removeAttribute("aria-current");
   openKey = key;
   openRow()?.setAttribute("aria-current", "true");
-  const shown = { ...($("prefix").value && { prefix: $("prefix").value }), ...(key !== null && { key }) };
+  const needsSeparator = !isSearch && (prefix || separator !== ":");
+  const shown = { ...(prefix && { prefix }), ...(needsSeparator && { separator }), ...(key !== null && { key }) };
   history.replaceState(null, "", Object.keys(shown).length ? `#${new URLSearchParams(shown)}` : location.pathname);
 }
 
@@ -124,13 +151,14 @@ function beginSearch() {
 }
 
 async function list(isMore) {
-  const query = { prefix: $("prefix").value, limit: narrow.matches ? 12 : 50 };
+  const query = { prefix, limit: narrow.matches ? 12 : 50 };
   if (isMore && cursor) query.cursor = cursor;
   const number = beginSearch();
   remember(openKey);
+  showPath(prefix, isSearch ? null : separator);
   if (!$("keys").children.length) $("keys").append(element("li", { class: "quiet empty" }, "Reading the first keys …"));
   try {
-    const page = await entriesOf(query);
+    const page = await (isSearch ? entriesOf(query) : levelOf({ ...query, separator }));
     if (number !== asked) return; // a newer search has begun
     if (!isMore) {
       place(null);
@@ -150,14 +178,15 @@ async function list(isMore) {
 }
 
 function empty() {
-  const prefix = $("prefix").value;
   return element("li", { class: "quiet empty" }, prefix ? "No keys begin with this prefix." : "There are no keys yet. Type a name and choose “New key”.");
 }
 
 function item(about) {
   const ariaCurrent = about.key === openKey ? "true" : null;
-  if (typeof about.key === "string") return element("li", { "data-name": about.key, about, ariaCurrent }, cells(about));
-  return element("li", { class: "quiet", about }, `${keyText(about.key)} (not UTF-8, so it cannot be opened here)`);
+  if (typeof about.key !== "string") return element("li", { class: "quiet", about }, `${keyText(about.key)} (not UTF-8, so it cannot be opened here)`);
+  if (!about.isGroup) return element("li", { "data-name": about.key, about, ariaCurrent }, cells(about));
+  return element("li", { class: "group", about, prefixOfLevel: about.key },
+    element("button", { type: "button" }, about.key), element("span", { class: "about" }, "group ›"));
 }
 
 function cells(about) {
@@ -166,7 +195,7 @@ function cells(about) {
     element("span", { class: "preview" }, about.preview ?? ""),
     element("span", { class: "about" },
       element("span", {}, about.problem ? "damaged" : about.type),
-      element("span", {}, bytes(about.size ?? 0)),
+      about.size !== undefined && element("span", {}, bytes(about.size)),
       about.expires_at && element("span", { class: "expiry", title: about.expires_at }, expiry(about.expires_at))),
   ];
 }

@@ -58,13 +58,13 @@ const inFull = ({ cause, effect, remedy }) => [cause, sentence(effect, remedy)].
 function explain(problem) {
   if (!problem.steps?.length) return withCommands(inFull(problem));
   const steps = problem.steps.map((step) => element("li", {}, withCommands(step)));
-  return [`${inFull({ ...problem, remedy: "" })}.`, element("ul", { class: "steps" }, steps)];
+  return [...withCommands(`${inFull({ ...problem, remedy: "" })}.`), element("ul", { class: "steps" }, steps)];
 }
 
-// Shows each command of a text, which stands in backticks, with a button that copies it.
-const withCommands = (text) => text.split(/`(kvstore [^`]+)`/).map((part, at) => (at % 2
-  ? element("span", { class: "command" }, element("code", {}, part), element("button", { type: "button", class: "quiet", "aria-label": `Copy ${part}` }, "Copy"))
-  : part)).filter(Boolean);
+// Shows what stands in backticks as code. A `kvstore` command gets a button that copies it.
+const withCommands = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? command(part) : part)).filter(Boolean);
+const command = (text) => element("span", { class: "command" }, element("code", {}, text),
+  text.startsWith("kvstore ") && element("button", { type: "button", class: "quiet", "aria-label": `Copy ${text}` }, "Copy"));
 
 $("state").addEventListener("click", ({ target }) => {
   if (!target.matches(".command button")) return;

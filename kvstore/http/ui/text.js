@@ -48,6 +48,9 @@ function match(old, made) {
 export const keyText = (key) => (typeof key === "string" ? key
   : atob(key.$bytes).replace(/[^ -~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`));
 
+// Returns a string with one character for each byte of the key, which sorts as the node sorts keys.
+export const sortKey = ({ key }) => (key.$bytes ? atob(key.$bytes) : String.fromCharCode(...new TextEncoder().encode(key)));
+
 export const count = (number) => Math.round(number).toLocaleString("en");
 
 export function plural(number, one, many = `${one}s`) {
