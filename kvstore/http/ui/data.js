@@ -64,13 +64,10 @@ export async function startBrowser(state, draw) {
     const row = target.closest("li[data-name]");
     if (row && !target.closest("#value") && mayLeave()) open(row);
   });
-  const open = async (row) => {
-    const key = row.dataset.name;
-    remember(key);
+  const open = (row) => {
+    remember(row.dataset.name);
     place(row);
-    const hasDetails = row.about.version || row.about.problem;
-    const about = hasDetails ? row.about : await entryOf(key).catch(() => null);
-    if (key === openKey) await openValue(about ?? row.about, { locate, changed });
+    return openValue(row.about, { locate, changed });
   };
   $("browser").addEventListener("keydown", ({ key }) => {
     if (key !== "Escape" || !mayLeave()) return;

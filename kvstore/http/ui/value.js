@@ -78,7 +78,7 @@ function showValue(value, note) {
   $("value").replaceChildren(
     element("h3", {}, value.key),
     element("p", { role: "status" }, note),
-    element("dl", {}, fact("Type", value.about.type), fact("Size", bytes(value.size)), expires(value),
+    element("dl", {}, fact("Type", value.about.type ?? value.type), fact("Size", bytes(value.size)), expires(value),
       fact("Version", value.version), slot && fact("Slot", `${slot.slot}, led by ${slot.primary ?? "nobody"}`)),
     element("div", { class: "actions" },
       text !== null && value.isWhole && press("Edit", () => edit(value, view)),

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+import kvstore
 from scripts.common.cluster import running
 from scripts.common.earlier_release import LAST_RELEASE, RELEASE_0_9, running_from
 from tests.support.cluster_processes import make_cluster
@@ -39,5 +40,8 @@ def test_clients_of_both_releases_scan_and_continue_each_others_cursors(commit, 
             command = [*release, sys.executable, "-c", PROGRAM, cluster.url, cursor]
             cursor, *page = subprocess.check_output(command, text=True, timeout=WAIT_S).splitlines()
             keys += page
+        with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+            db.put_many({"j": 1, "l:1": 1})
+            assert db.scan_level() == (["j"], ["k:", "l:"], None)
     assert len(set(keys)) == len(keys) == 3_000
     assert not cursor
