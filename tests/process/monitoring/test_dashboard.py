@@ -32,6 +32,12 @@ pytestmark = [
 ]
 EVIL = "<img src=x onerror=document.title='run'>"
 TIMEOUT_MS = 60_000
+HAS_BROKEN_WORD = r"""({ firstChild: text }) => [...text.data.matchAll(/\S+/g)].some((word) => {
+  const range = new Range();
+  range.setStart(text, word.index);
+  range.setEnd(text, word.index + word[0].length);
+  return range.getClientRects().length > 1;
+})"""
 
 expect.set_options(timeout=TIMEOUT_MS)
 
@@ -114,6 +120,42 @@ def test_the_first_keys_are_there_at_once_with_type_size_and_expiry(page: Page, 
     expect(row).to_contain_text("11 B")
     expect(row).to_contain_text('{"a":[1,2]}')
     expect(row).to_contain_text(re.compile("in (9|10) minutes"))
+
+
+def test_groups_are_opened_and_the_path_leads_back(page: Page, local: Up) -> None:
+    odd = f"!shop:{EVIL}\n:"
+    for key in ("!shop:", "!shop:a", "!shop:b:c/d/1", "!shop:b:c/d/2", "!shop:c", f"{odd}1"):
+        put(local, key, [1])
+    page.reload()
+    names, path = page.locator("#keys li > button"), page.locator("#path button")
+    names.get_by_text("!shop:", exact=True).click()
+    expect(names).to_have_text(["!shop:", odd, "!shop:a", "!shop:b:", "!shop:c"])
+    expect(page.locator("#keys .preview")).to_have_text(["[1]"] * 3)
+    names.nth(1).press("Enter")
+    expect(names).to_have_text([f"{odd}1"])
+    expect(path.last).to_be_focused()
+    expect(page.locator("#data img")).to_have_count(0)
+    path.nth(1).click()
+    names.get_by_text("!shop:b:").click()
+    page.get_by_role("button", name="Group by /").click()
+    expect(names).to_have_text(["!shop:b:c/"])
+    names.click()
+    page.reload()
+    expect(names).to_have_text(["!shop:b:c/d/"])
+    expect(path).to_have_text(["All keys", "!shop:", "b:", "c/"])
+    barriers(page)
+    search(page, "!shop:b")
+    expect(names).to_have_text(["!shop:b:c/d/1", "!shop:b:c/d/2"])
+
+
+def test_more_groups_are_added_in_order(page: Page, local: Up) -> None:
+    with kvstore.connect(local.url, timeout=60) as db:
+        db.put_many({f"many:{n:02}{end}": 1 for n in range(30) for end in ("", ":1", ":2")})
+    page.goto(f"{local.page}#prefix=many:&separator=:")
+    wanted = [f"many:{n:02}{end}" for n in range(30) for end in ("", ":")]
+    expect(page.locator("#keys li > button")).to_have_text(wanted[:50])
+    page.get_by_role("button", name="More keys").click()
+    expect(page.locator("#keys li > button")).to_have_text(wanted)
 
 
 def test_load_and_sizes_are_shown_as_bars_on_request(page: Page, local: Up) -> None:
@@ -284,7 +326,7 @@ def test_keys_are_sorted_over_all_pages_and_the_address_opens_any(page: Page, lo
     last = keys[69]
     with kvstore.connect(local.url, timeout=60) as db:
         db.put_many(dict.fromkeys(keys, 1))
-    expect(page.locator("#keys li[data-name]").first).to_be_visible()
+    expect(page.locator("#keys li > button").first).to_be_visible()
     page.goto(f"{local.page}#prefix=sorted:&key={last}")  # this does not load the page again
     expect(page.locator("#value h3")).to_have_text(last)
     expect(page.locator("#keys li > button")).to_have_text([*keys[:50], last])
@@ -534,6 +576,10 @@ def test_a_failure_and_a_move_are_seen(page: Page, local: Up) -> None:
     expect(page.locator("#nodes")).to_contain_text("dead for")
     expect(page.locator("#local-note")).to_be_focused()  # a second Enter presses no other button
     expect(page.locator("#advice li").first).to_have_text("Start n2.")
+    expect(page.locator("#advice code").last).to_have_text("bootstrap_cluster.sh --replace")
+    page.set_viewport_size({"width": 375, "height": 800})
+    assert page.locator("#nodes .problem").evaluate(HAS_BROKEN_WORD) is False
+    page.set_viewport_size({"width": 1280, "height": 720})
     page.get_by_role("button", name="Copy kvstore replace").click()
     page.get_by_label("Keys that begin with").press("ControlOrMeta+v")
     expect(page.get_by_label("Keys that begin with")).to_have_value(
