@@ -1,5 +1,6 @@
 """`kvstore put` on a key that has a value: the warning of a new type, and `--ttl keep`."""
 
+import time
 from datetime import UTC, datetime
 
 import pytest
@@ -7,7 +8,9 @@ import pytest
 import kvstore
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.records import HEAD_BYTES_MAX
+from tests.support.cluster_harness import running_cluster
 from tests.support.cluster_processes import command_here
+from tests.support.virtual_time import to_virtual_thread
 
 
 @pytest.fixture
@@ -78,3 +81,16 @@ def test_ttl_keep_keeps_the_expiry_of_small_and_large_values(db, tmp_path):
     assert db.get_entry("k").expires_at == expiry
     put("new", "1", "--ttl", "keep")
     assert db.get_entry("new").expires_at is None
+
+
+@pytest.mark.long
+@pytest.mark.virtual_time
+async def test_a_put_waits_little_longer_in_an_outage(tmp_path):
+    async with running_cluster(tmp_path, "") as cluster:
+        (site,) = cluster.sites
+        await site.stop()
+        words = ("put", "k", "1", "--timeout", "1", "--url", f"kv://{site.address}")
+        begun = time.monotonic()
+        done = await to_virtual_thread(command_here, *words)
+        assert done.returncode == 3
+        assert time.monotonic() - begun < 1.2

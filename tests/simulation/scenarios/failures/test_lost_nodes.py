@@ -14,6 +14,8 @@ import pytest
 
 from kvstore.cli.lost_nodes import Survivors
 from kvstore.client.core import ClientCore
+from kvstore.client.lowlevel import async_run_flow
+from kvstore.client.scanning.levels import LevelWalk
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.operations import Scan
 from kvstore.cluster.placement.slots import slot_of
@@ -235,6 +237,18 @@ def test_a_scan_names_the_stopped_slots_and_gives_the_rest_if_asked() -> None:
     with pytest.raises(SlotsMissing) as missing:
         harness.call(scan(ordered=True, skip_stopped=True))
     assert (found, missing.value.slots) == (reachable, stopped)
+
+
+@pytest.mark.long
+def test_a_level_fails_for_stopped_slots_or_skips_exactly_those(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.client.scanning.levels.READ_KEYS_MIN", 1)  # so it reads often
+    harness, _, stopped = with_stopped_slots()
+    with pytest.raises(SlotsMissing):
+        harness.call(harness.db.scan_level("k"))
+    walk = LevelWalk(harness.db._core, "k", ":", skips=True)
+    page = harness.call(async_run_flow(harness.db, lambda _, end: walk.next_level_page(end, 1_000)))
+    assert page.keys == sorted(k for k in KEYS if slot_of(k.encode(), SLOTS) not in stopped)
+    assert (page.cursor, set(walk.missing)) == (None, stopped)
 
 
 @pytest.mark.parametrize("are_lost", [False, True])
