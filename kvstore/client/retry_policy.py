@@ -3,6 +3,9 @@
 A node's error has a `Reason`, and each reason has one row in `RULES`. A request without an answer
 is always retried, at another node. All retries end at the call's deadline.
 
+The asyncio transport itself resends a request that a node's queue or quota has refused as a whole
+(`transport.flow_control`). So the row `NODE_QUEUE` mostly serves the blocking client.
+
 Attempts are *short*, so that a call can fail over: `ATTEMPT_S` at first, and then twice as long
 each time. Once they have grown, probes detect a silent node (`transport.probes`). While the budget
 is exhausted, an attempt gets the call's whole time instead, because retries would add to the load.

@@ -1,1 +1,13 @@
-"""Transports for requests: blocking sockets, asyncio streams, or calls within this process."""
+"""Transports for requests: blocking sockets, asyncio streams, or calls within this process.
+
+                           blocking            asyncio                 both
+    the transport          sockets             streams, in_process
+    one connection         socket_connection   stream_connection       greeting, epochs
+    connecting             connecting          dialling                names
+    waiting for a node     fifo_semaphore      flow_control, permits   queueing
+    waiting for replies    polling             deliveries              silence, probes
+    TLS                    tls_socket
+    watches                socket_links        stream_links            watch_decoder
+
+`docs/internals/requests.md` says what each of their mechanisms protects.
+"""
