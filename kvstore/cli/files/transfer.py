@@ -30,6 +30,7 @@ from kvstore.system.files import cache_folder
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.client.flows import Ttl
     from kvstore.client.outcomes import Entry
 
 PIECE_BYTES: Final = 8 * 1_048_576
@@ -77,7 +78,7 @@ def upload(
     key: str | bytes,
     bar: TransferBar,
     *,
-    ttl: float | None = None,
+    ttl: Ttl = None,
     if_version: str | None = None,
     content_type: str = "",
 ) -> str:
