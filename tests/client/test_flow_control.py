@@ -3,10 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
 from kvstore.client.transport.flow_control import FlowControl
-from kvstore.cluster.operations import NODE_OVERLOADED, Code, Done, Failed, Incr
+from kvstore.cluster.operations import NODE_OVERLOADED, Absent, Code, Done, Failed, Get, Incr
 from kvstore.wire.protocol import Request, Response
 from tests.client.test_busy_event_loop import compute
 from tests.support.client_bench import COMMITTED, NEWER
@@ -123,3 +124,35 @@ async def test_calls_leave_the_line_at_once_if_the_connection_is_refused():
     await client.reply(0, NotSent("connection refused"))
     await first
     assert await waiting == [NotSent("a:1 has not served earlier requests")]
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "is_overloaded", "is_written"),
+    [(4.4, True, False), (4.0, True, True), (4.4, False, True)],
+)
+async def test_an_update_whose_read_has_used_up_its_time_does_not_write_to_an_overloaded_node(
+    waited_s, is_overloaded, is_written
+):
+    client = Harness(permits=2)
+    ahead = [await client.start(write()), await client.start(write())]
+    deadline = client.loop.time() + 5
+
+    async def update():
+        read = replace(write(), frame=replace(write().frame, ops=[Get(b"key")], seen=[]))
+        await client.control.exchange([read], deadline, client.deliver)
+        return await client.control.exchange([write()], deadline, client.deliver)
+
+    call = asyncio.create_task(update())
+    await asyncio.sleep(waited_s)
+    for task in ahead:
+        task.cancel()
+    await asyncio.sleep(0.001)
+    if is_overloaded:
+        client.control["a:1", False, "single"].permits.note_refusal(client.loop.time())
+    await client.reply(2, [Absent()])
+    assert len(client.sent) == (4 if is_written else 3)
+    if is_written:
+        await client.reply(3, [DONE])
+    (reply,) = await call
+    assert type(reply) is (Response if is_written else NotSent)
+    assert client.used_permits() == 0
