@@ -5,6 +5,8 @@ and reach each other through proxies (`tests.nemesis.proxies`); clients connect 
 directly then. The last founder keeps its data on a small file system, which a fault can fill. The
 wall clock of each node can be changed (`tests.nemesis.altered_node`). On exit, the arena kills the
 processes and removes the namespaces and mounts.
+
+With a load balancer for the HTTP clients, the nodes use TLS, because the files of `deploy/` do.
 """
 
 from __future__ import annotations
@@ -18,9 +20,10 @@ import time
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from kvstore.cli.local.local_cluster import LocalNode
-from scripts.common import network_namespaces
+from kvstore.cli.local.local_cluster import HOST, LocalNode
+from scripts.common import network_namespaces, secure_cluster
 from scripts.common.cluster import new_cluster
+from scripts.common.load_balancer import load_balancer
 from scripts.common.network_namespaces import Namespaces
 from tests.nemesis.altered_node import NOTHING, set_offset
 from tests.nemesis.damage import DamageReports
@@ -36,11 +39,10 @@ PLACES: Final = 7
 SLOT_COUNT: Final = 256
 SMALL_DISK: Final = "768m"
 RESERVE_BYTES: Final = 128 << 20
-READY_S: Final = 60.0
 POLL_S: Final = 0.1
 FETCH_S: Final = 5.0
 SETTINGS: Final = (
-    *("--scrub-bytes-per-s", "4MiB", "--disk-reserve-bytes", str(RESERVE_BYTES), "--insecure"),
+    *("--scrub-bytes-per-s", "4MiB", "--disk-reserve-bytes", str(RESERVE_BYTES)),
     *("--log-format", "text", "--key-log-bytes", "2MiB"),
 )
 
@@ -54,12 +56,21 @@ class Arena:
     """The cluster, as a context manager that enters when all nodes are ready."""
 
     def __init__(
-        self, directory: Path, plant: str = NOTHING, *, with_proxies: bool = False
+        self,
+        directory: Path,
+        plant: str = NOTHING,
+        *,
+        with_proxies: bool = False,
+        balancer: str | None = None,
+        balancer_file: Path | None = None,
     ) -> None:
+        self._balancer = balancer
+        self._balancer_file = balancer_file
         self._plant = plant
         self.directory = directory
         self.cluster = new_cluster(
             *(directory / "nodes", "--slot-count", str(SLOT_COUNT), *SETTINGS),
+            *([] if balancer else ["--insecure"]),
             nodes=FOUNDERS,
             more=PLACES - FOUNDERS,
         )
@@ -74,6 +85,9 @@ class Arena:
         """The node whose disk can be filled, if `has_small_disk`."""
         self.has_small_disk = False
         self.damage = DamageReports(directory / "nodes")
+        self.http_addresses: list[str] = []
+        """The HTTP addresses of the founders, or that of their load balancer."""
+        self.load_balancer_certs = directory / "nodes/certs/client" if balancer else None
         self._exits = ExitStack()
 
     def __enter__(self) -> Self:
@@ -83,8 +97,11 @@ class Arena:
                 self._place(node, number)
             self._mount()
             self._exits.callback(self.kill)
-            self.cluster.start()
-            self.cluster.wait_ready(READY_S)
+            secure_cluster.start(self.cluster, tls=bool(self._balancer), more_hosts=[HOST])
+            self.http_addresses = [f"{node.host}:{node.http_port}" for node in self.nodes]
+            if self._balancer:
+                running = load_balancer(self._balancer, self.cluster, self._balancer_file)
+                self.http_addresses = [f"{HOST}:{self._exits.enter_context(running)}"]
         except BaseException:
             self._exits.close()
             raise
@@ -105,11 +122,6 @@ class Arena:
     def nodes(self) -> list[LocalNode]:
         """The current nodes of the cluster."""
         return self.cluster.nodes
-
-    @property
-    def http_addresses(self) -> list[str]:
-        """The HTTP addresses of the founders."""
-        return [f"{node.host}:{node.http_port}" for node in self.nodes[:FOUNDERS]]
 
     def number(self, node: LocalNode) -> int:
         """Return the number of a node's namespace or port, from 1."""
@@ -136,7 +148,7 @@ class Arena:
     def replace(self, node: LocalNode, by: LocalNode) -> None:
         """Start a killed node without data, as a replacement of itself."""
         self.end(node)
-        node.start(["--join", by.address, "--replace", node.name], list(SETTINGS))
+        node.start(["--join", by.address, "--replace", node.name], [*SETTINGS, "--insecure"])
 
     def add(self) -> LocalNode:
         """Start another node, which joins the cluster."""

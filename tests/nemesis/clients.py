@@ -39,6 +39,9 @@ KINDS: Final = (
     *("put", "get", "get", "incr", "delete", "cas", "absent", "ttl", "touch", "batch", "many"),
     *("scan", "update", "mixed", "remove", "many", "many", "spread", "transact", "transact"),
 )
+BALANCED_KINDS: Final = (*KINDS, *8 * ("cas", "absent", "delete", "remove", "incr", "get"))
+"""Behind a load balancer, most operations are writes whose answer changes if they are repeated."""
+
 KEYS: Final = 6
 MANY_KEYS: Final = 48
 TIMEOUTS: Final = (2.0, 5.0, 5.0)
@@ -63,6 +66,8 @@ class ClientSettings:
     seed: int
     directory: Path
     pause_seconds: float
+    load_balancer_certs: Path | None = None
+    """The folder with the HTTP clients' credentials, if their address is a load balancer's."""
 
 
 class AwaitableClient:
@@ -99,11 +104,12 @@ class CellClient(WorkloadClient):
         files: Files,
         pause_seconds: float,
         listing: Callable[[str], Awaitable[dict[str, Any]]],
+        kinds: tuple[str, ...] = KINDS,
     ) -> None:
         self.ledger = Ledger()
         names = [f"k{n}" for n in range(KEYS)]
         super().__init__(
-            cast("Caller", caller), self.ledger, cell, names, pause_seconds, list(KINDS)
+            cast("Caller", caller), self.ledger, cell, names, pause_seconds, list(kinds)
         )
         self._cell = cell
         self._files = files
@@ -258,13 +264,18 @@ def _run_threads(settings: ClientSettings, files: Files, stop: Flag, total: Tota
     for cell in range(settings.clients):
         rng = Random(f"{settings.seed} {settings.kind} {cell}")
         client: Client | HttpClient
+        kinds: tuple[str, ...] = KINDS
         if settings.kind == "http":
-            client = HttpClient(settings.http_addresses, rng.choice(TIMEOUTS), rng)
+            certs = settings.load_balancer_certs
+            client = HttpClient(settings.http_addresses, rng.choice(TIMEOUTS), rng, certs)
+            kinds = BALANCED_KINDS if certs else KINDS
         else:
             client = kvstore.connect(settings.url, timeout=rng.choice(TIMEOUTS))
         clients.append(client)
         caller = CallerStandIn(AwaitableClient(client), settings.kind, rng)
-        workers.append(CellClient(caller, cell, files, settings.pause_seconds, _listing(client)))
+        workers.append(
+            CellClient(caller, cell, files, settings.pause_seconds, _listing(client), kinds)
+        )
     threads = [threading.Thread(target=asyncio.run, args=(s.run(),)) for s in workers]
     for thread in threads:
         thread.start()

@@ -3,6 +3,9 @@
 It keeps one connection to one node and connects to the next node when that connection breaks. It
 repeats a write only with an `Idempotency-Key`, which half of the writes have. It uses the standard
 library's HTTP client because that never repeats a request by itself.
+
+Behind a load balancer it makes no `Idempotency-Key`, which would hide the load balancer's
+repetitions. Half of its bodies are chunked.
 """
 
 from __future__ import annotations
@@ -26,9 +29,11 @@ from kvstore.errors import (
     VersionConflict,
     WrongType,
 )
+from kvstore.security.tls import client_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+    from pathlib import Path
     from random import Random
 
 CONNECT_S: Final = 1.0
@@ -59,9 +64,17 @@ class HttpClient:
         addresses: ``host:port`` of each node's HTTP port.
         timeout: Seconds for a call.
         rng: Draws the order of the nodes, and which requests have an `Idempotency-Key`.
+        certs: The folder with ``ca.crt`` and ``token``, if the address is a load balancer's.
     """
 
-    def __init__(self, addresses: list[str], timeout: float, rng: Random) -> None:
+    def __init__(
+        self, addresses: list[str], timeout: float, rng: Random, certs: Path | None = None
+    ) -> None:
+        self._is_balanced = certs is not None
+        self._tls = None if certs is None else client_context(certs)
+        self._login = {}
+        if certs is not None:
+            self._login["Authorization"] = f"Bearer {(certs / 'token').read_text().strip()}"
         self._addresses = rng.sample(addresses, len(addresses))
         self._timeout = timeout
         self._rng = rng
@@ -233,7 +246,7 @@ class HttpClient:
         if operation_id == "":
             raise OutcomeUnknown("a request without a key cannot be settled", "")
         own = operation_id or ""
-        if not own and self._rng.random() < 0.5:
+        if not own and not self._is_balanced and self._rng.random() < 0.5:
             own = f"{OWN_KEY}{uuid.UUID(int=self._rng.getrandbits(128))}"
         named = dict(headers) | ({"Idempotency-Key": own} if own else {})
         try:
@@ -243,9 +256,8 @@ class HttpClient:
         except Unavailable as error:
             if operation_id is None:
                 raise
-            if own.startswith(OWN_KEY) or isinstance(
-                error, DeadlineExceeded
-            ):  # no node got the request
+            may_have_missed_the_nodes = self._is_balanced or isinstance(error, DeadlineExceeded)
+            if own.startswith(OWN_KEY) or may_have_missed_the_nodes:
                 raise OutcomeUnknown(str(error), own) from error
             raise KVError(f"{own} may have happened, and its repetition got: {error}") from error
 
@@ -268,8 +280,9 @@ class HttpClient:
                 time.sleep(PAUSE_S)
                 continue
             query = urlencode({**parameters, "timeout": f"{left:.3f}"}, quote_via=quote)
+            sent = iter([body]) if body and self._rng.random() < 0.5 else body or None
             try:
-                connection.request(method, f"{path}?{query}", body or None, dict(headers))
+                connection.request(method, f"{path}?{query}", sent, {**headers, **self._login})
                 response = connection.getresponse()
                 raw = response.read()
             except LOST as error:
@@ -278,7 +291,10 @@ class HttpClient:
                 if not again:
                     raise OutcomeUnknown(f"the connection broke: {error!r}", "") from error
                 continue
-            document = json.loads(raw) if raw else None
+            is_from_load_balancer = response.headers.get_content_type() == "text/html"
+            if is_from_load_balancer and response.status in (502, 504):
+                raise OutcomeUnknown(f"the load balancer answered with {response.status}", "")
+            document = json.loads(raw) if raw and not is_from_load_balancer else None
             if response.status in (200, 201, 204, 404):
                 version = (response.headers["ETag"] or "").strip('"')
                 return Answer(response.status, document, version, repeated=lost is not None)
@@ -296,7 +312,11 @@ class HttpClient:
         if self._connection is None:
             host, _, port = self._addresses[0].rpartition(":")
             limit = min(seconds, CONNECT_S)
-            connection = http.client.HTTPConnection(host, int(port), timeout=limit)
+            connection = (
+                http.client.HTTPSConnection(host, int(port), timeout=limit, context=self._tls)
+                if self._tls
+                else http.client.HTTPConnection(host, int(port), timeout=limit)
+            )
             try:
                 connection.connect()
             except OSError:
