@@ -3,15 +3,15 @@
 import asyncio
 import http.client
 import json
-import multiprocessing
 import os
 import signal
 import subprocess
 import threading
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from multiprocessing import get_context
 
 import aiohttp
 import pytest
@@ -19,6 +19,8 @@ import pytest
 from kvstore.security.tls import client_context
 from scripts.common import secure_cluster
 from scripts.common.load_balancer import FILES, are_installed, load_balancer
+from scripts.common.processes import pid_of
+from scripts.overload.cpu_limit import CpuLimit
 from tests.support.cluster_processes import can_stop, command_here, kill, make_cluster
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -280,13 +282,10 @@ class Counters:
 @pytest.mark.parametrize("name", FILES)
 def test_counters_stay_exact_through_kills_a_restart_and_an_overload(cluster, ports, db, name):
     counters = Counters()
-    token = (cluster.directory / "certs/client/token").read_text().strip()
     with calling(cluster, {name: ports[name]}, counters.increment, callers=24) as wait_for_rounds:
         restart_each(cluster, kill, wait_for_rounds)
         restart_each(cluster, lambda node: node.stop(WAIT_S), wait_for_rounds)
-        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-            certs = cluster.directory / "certs/client"
-            assert pool.submit(flood, ports[name], certs, token).result()[429]
+        overload(cluster, ports[name])
         wait_for_rounds()
     for key, counter in db.get_many(counters.applied).items():
         for caller in counter.keys() - {"count"}:
@@ -294,12 +293,25 @@ def test_counters_stay_exact_through_kills_a_restart_and_an_overload(cluster, po
         assert counter["count"] == len(counters.applied[key])
 
 
-def flood(port, certs, token):
-    """Let 1,500 callers write without a pause until 20,000 requests were refused."""
+def overload(cluster, port):
+    """Flood a proxy while each node has a twentieth of a core."""
+    limits = [CpuLimit(pid_of(node), 0.05) for node in cluster.nodes]
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        flooding = pool.submit(flood, port, cluster.directory / "certs/client")
+        while not flooding.done():
+            wait([flooding], min(limit.enforce() for limit in limits))
+    for node in cluster.nodes:
+        node.signal(signal.SIGCONT)
+    flooding.result()
+
+
+def flood(port, certs):
+    """Let 800 callers write without a pause, until 1,000 were served and 5,000 refused."""
     statuses = Counter()
+    token = (certs / "token").read_text().strip()
 
     async def write(session):
-        while statuses[429] < 20_000:
+        while statuses[429] < 5_000 or statuses[200] + statuses[201] < 1_000:
             with suppress(aiohttp.ClientError):
                 async with session.put(f"/v1/kv/flood{statuses.total()}", data=b"x") as answer:
                     await answer.read()
@@ -310,10 +322,9 @@ def flood(port, certs, token):
         login = {"Authorization": f"Bearer {token}"}
         url = f"https://{HOST}:{port}"
         async with aiohttp.ClientSession(url, connector=connector, headers=login) as session:
-            await asyncio.wait_for(asyncio.gather(*(write(session) for _ in range(1_500))), WAIT_S)
+            await asyncio.wait_for(asyncio.gather(*(write(session) for _ in range(800))), WAIT_S)
 
     asyncio.run(run())
-    return statuses
 
 
 def test_can_stop_does_not_count_on_a_node_in_its_stop_delay(tmp_path):
