@@ -129,6 +129,15 @@ class Turns:
                 self._monitor = None
                 self._client.silent_slots.clear()
 
+    def shrink(self, turn: Turn, size_bytes: int) -> None:
+        """Lower the reservation of a running turn, which has found that it needs at most this."""
+        freed_bytes = max(0, turn.size_bytes - size_bytes)
+        turn.size_bytes -= freed_bytes
+        self._used_bytes -= freed_bytes
+        if turn.is_stuck:
+            self._stuck_bytes -= freed_bytes
+        self._start_next()
+
     async def _begin(self, turn: Turn, within_s: float) -> None:
         self._queue.append(turn)
         self._start_next()
@@ -147,10 +156,9 @@ class Turns:
     def _end(self, turn: Turn) -> None:
         if turn in self._running:
             self._running.remove(turn)
-            self._used_bytes -= turn.size_bytes
-            if turn.is_stuck:
-                self._stuck_bytes -= turn.size_bytes
-        self._start_next()
+            self.shrink(turn, 0)
+        else:
+            self._start_next()
 
     def _start_next(self) -> None:
         limit = self._bytes_max + min(self._stuck_bytes, self._bytes_max // 2)

@@ -73,7 +73,7 @@ class StoppedSlotNode(FakeNode):
         return await super().submit(request, access)
 
 
-@each_request
+@pytest.mark.parametrize("ask", [listing, reading, snapshot])
 async def test_requests_beyond_the_budget_wait_and_get_429_before_their_deadline(ask):
     node = SlowNode()
     async with serving(node, TWO_TURNS) as http:
@@ -85,6 +85,17 @@ async def test_requests_beyond_the_budget_wait_and_get_429_before_their_deadline
         node.go_on.set()
         assert [(await each).status for each in waiting] == [200] * 3
         assert turns.has_room(VALUES_TURN_BYTES)
+
+
+async def test_batches_without_gets_reserve_memory_only_for_their_bodies():
+    node = SlowNode()
+    async with serving(node, TWO_TURNS) as http:
+        turns = http.app.context.turns
+        waiting = [asyncio.create_task(writing(http, "a")) for _ in range(30)]
+        await until(lambda: len(turns._running) == 30, "all run at once")
+        node.go_on.set()
+        assert [(await each).status for each in waiting] == [200] * 30
+        assert turns.has_room(2 * VALUES_TURN_BYTES)
 
 
 async def test_callers_that_leave_give_up_their_turns():
