@@ -8,6 +8,8 @@ import pytest
 import kvstore
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import Exchange, NotSent, Pause
+from kvstore.client.routing import AVOID_SILENT_S_MIN
+from kvstore.client.transport.silence import fallback_delay_s
 from kvstore.errors import Unavailable
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.support.client_bench import table
@@ -85,3 +87,18 @@ def test_threads_are_woken_by_the_table():
         with ThreadPoolExecutor(8) as threads:
             assert len([*threads.map(db.incr, "abcdefgh", timeout=WAIT_S)]) == 8
         assert fake.route_queries == 1
+
+
+def test_a_seed_that_connects_faster_is_asked_next_and_the_slow_one_counts_as_silent():
+    core = ClientCore(["a:1", "b:1", "c:1"], now=lambda: 0.0)
+    flow = core.ready(5)
+    (slow,) = next(flow).sends
+    faster = slow.fallbacks[-1]
+    (second,) = flow.send([NotSent.slow_to_connect(slow.address, faster)]).sends
+    assert second.address == faster
+    assert core.table.avoided[slow.address].until >= AVOID_SILENT_S_MIN
+
+
+@pytest.mark.parametrize(("left_s", "delay_s"), [(5, 0.25), (0.2, 0.04)])
+def test_a_short_timeout_leaves_time_for_the_other_seeds(left_s, delay_s):
+    assert fallback_delay_s(left_s) == pytest.approx(delay_s)

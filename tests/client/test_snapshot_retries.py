@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.client import runs
 from kvstore.cluster.operations import Absent
 from kvstore.wire.protocol import Response, SnapshotResponse
 from tests.support.client_bench import REFUSED, Bench
@@ -34,3 +35,12 @@ def test_r39_keys_that_are_read_later_do_not_extend_the_snapshot(answers, snapsh
     read = bench.run(bench.core.read_snapshot(keys, bench.time + 5), *answers)
     assert read.outcomes == [ABSENT] * 4
     assert read.snapshot_count == snapshot_count
+
+
+def test_r39_keys_beyond_one_request_are_each_read_once(monkeypatch):
+    monkeypatch.setattr(runs, "REQUEST_OPERATIONS_MAX", 2)
+    bench = SnapshotBench()
+    keys = [b"{tag}%d" % number for number in range(4)]
+    read = bench.run(bench.core.read_snapshot(keys, bench.time + 5), [ABSENT] * 2, [ABSENT] * 2)
+    assert [op.key for request in bench.requests() for op in request.ops] == keys
+    assert read.snapshot_count == 2

@@ -7,9 +7,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+import pytest
+
 from kvstore.client.credentials import ClientCredentials
 from kvstore.client.exchange import Send
 from kvstore.client.transport.sockets import SocketTransport
+from kvstore.client.transport.tls_socket import RECORD_BYTES, secure
 from kvstore.cluster.operations import Found
 from kvstore.security.certificates import create_authority, create_node_certificate
 from kvstore.security.tls import Credentials
@@ -54,3 +57,41 @@ def test_an_answer_in_the_last_record_of_a_large_one_is_found(tmp_path):
             replies = transport.exchange(sends, time.monotonic() + WAIT_S)
         served.result()
     assert [bytes(reply.results[0].record) for reply in replies] == [bytes(300_000), b"small"]
+
+
+@pytest.fixture
+def tls_pair(tmp_path):
+    """A client's non-blocking socket, and the other end of its connection."""
+    create_authority(tmp_path)
+    create_node_certificate(tmp_path, tmp_path / "node", ["127.0.0.1"])
+    near, far = socket.socketpair()
+    near.settimeout(WAIT_S)
+    far.settimeout(WAIT_S)
+    with ThreadPoolExecutor(1) as pool:
+        context = Credentials(tmp_path / "node").server
+        accepted = pool.submit(context.wrap_socket, far, server_side=True)
+        client = secure(near, ClientCredentials(certs=tmp_path).context, "127.0.0.1")
+    with client, accepted.result() as server:
+        client.setblocking(False)
+        yield client, server
+
+
+def with_recv(sock):
+    return sock.recv(65_536)
+
+
+def with_recv_into(sock):
+    buffer = bytearray(65_536)
+    return buffer[: sock.recv_into(buffer)]
+
+
+@pytest.mark.parametrize("read", [with_recv, with_recv_into])
+@pytest.mark.parametrize("records", [1, 2, 3])
+def test_a_read_returns_all_records_that_have_arrived_and_then_would_block(tls_pair, read, records):
+    client, server = tls_pair
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 262_144)
+    data = bytes(RECORD_BYTES * (records - 1)) + b"end"
+    server.sendall(data)
+    assert read(client) == data
+    with pytest.raises(BlockingIOError):
+        read(client)
