@@ -1,4 +1,6 @@
-"""The limit on the data of one answer covers the reads that other nodes serve."""
+"""The limit on the data of one answer covers reads that are forwarded, or routed again."""
+
+import asyncio
 
 import msgspec
 import pytest
@@ -27,4 +29,21 @@ async def test_a_request_collects_one_full_answer_however_many_nodes_it_asks(tmp
         monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1_000)
         response = await node.submit(request_of([*map(Get, keys)]))
     served = [result for result in response.results if result != NO_ROOM]
+    assert [*map(type, served)] == [Found, Found]
+
+
+async def test_reads_that_have_waited_for_a_leader_count_too(tmp_path, monkeypatch):
+    keys = [b"%d" % number for number in range(30)]
+    value = msgspec.Raw(msgspec.msgpack.encode(bytes(600)))
+    async with running_cluster(tmp_path, "a") as cluster:
+        node = cluster.sites[0].node
+        await node.submit(request_of([Put(key, value) for key in keys]))
+        monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1_000)
+        with monkeypatch.context() as without_leaders:
+            without_leaders.setattr(type(node.table), "submit", lambda _, calls: calls)
+            ops = [*map(Get, keys), Put(b"w", value)]  # gets alone would bypass the router
+            reading = asyncio.create_task(node.submit(request_of(ops)))
+            await asyncio.wait([reading], timeout=0.1)
+        response = await reading
+    served = [result for result in response.results[:-1] if result != NO_ROOM]
     assert [*map(type, served)] == [Found, Found]
