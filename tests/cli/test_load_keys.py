@@ -14,6 +14,7 @@ TABS = "7\t2\nx:y\tz\nx\ty:z\n"
 COMMAS = TABS.replace("\t", ",")
 FILES = {
     "only key columns": ("a,b\n" + COMMAS, {}),
+    "only key columns, quoted rows": ('a,b\n"7","2"\n"x:y","z"\n"x","y:z"\n', {}),
     "only key columns, below a title": ("Sales\nA,B\n" + COMMAS, {}),
     "only key columns, in a comment": ("# a,b\n" + COMMAS, {"comment": "#"}),
     "title and capitals": ("Sales\nA\tB\n" + TABS, {}),
@@ -85,6 +86,7 @@ def test_a_join_table_is_split_with_a_remark(header):
     ("content", "options"),
     [
         ('"a,b"\n"1,10"\n', {}),
+        ('a,b\n"1,10"\n', {}),
         ("a,b\n1,10\n", {"delimiter": "tab"}),
         ("sep=;\na,b\n1,10\n", {}),
         ("a,b;c\n1,10;x\n", {}),
