@@ -9,6 +9,7 @@ export async function levelOf(query) {
   const page = await pageOf(query);
   const entries = [...page.keys.map((key) => ({ key })), ...page.groups.map((key) => ({ key, isGroup: true }))];
   entries.sort((one, other) => (sortKey(one) < sortKey(other) ? -1 : 1));
+  if (page.slots_skipped) return { ...page, entries }; // each further request would wait for those slots
   const runs = [[]];
   for (const entry of entries) {
     if (entry.isGroup || typeof entry.key !== "string") runs.push([]);
