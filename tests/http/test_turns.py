@@ -98,6 +98,29 @@ async def test_batches_without_gets_reserve_memory_only_for_their_bodies():
         assert turns.has_room(2 * VALUES_TURN_BYTES)
 
 
+class DistantNode(FakeNode):
+    """Each request takes 0.2 s."""
+
+    running = most = 0
+
+    async def submit(self, request, access=EVERYTHING):
+        self.running += 1
+        self.most = max(self.most, self.running)
+        await asyncio.sleep(0.2)
+        self.running -= 1
+        return await super().submit(request, access)
+
+
+@pytest.mark.parametrize(("value_bytes", "is_small"), [(100, True), (300_000, False)])
+async def test_only_requests_with_little_data_may_exceed_the_budget(value_bytes, is_small):
+    node = DistantNode()
+    async with serving(node, TWO_TURNS) as http:
+        await http.ask("PUT", "/v1/kv/%7Ba%7D0", bytes(value_bytes))
+        answers = await asyncio.gather(*(reading(http, "a", timeout=2) for _ in range(60)))
+        assert {answer.status for answer in answers} == ({200} if is_small else {200, 429})
+        assert (node.most > 2) == is_small
+
+
 async def test_callers_that_leave_give_up_their_turns():
     async with serving(SlowNode(), TWO_TURNS) as http:
         turns = http.app.context.turns
