@@ -81,7 +81,7 @@ def load_balancer(
                 raise SetupError(f"{name} does not start: {log.read_text()}")
             yield port
         finally:
-            process.kill()
+            process.terminate()  # nginx must end its workers
 
 
 def _adapted(text: str, cluster: LocalCluster, folder: Path, port: int) -> str:
@@ -106,11 +106,11 @@ def _adapted(text: str, cluster: LocalCluster, folder: Path, port: int) -> str:
 
 
 def _whole_nginx_file(text: str) -> str:
-    """Put a file for ``conf.d`` into a main configuration for a single process."""
+    """Put a file for ``conf.d`` into a main configuration for two worker processes."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{kind}_temp_path {kind};" for kind in kinds)
     return (
-        "daemon off; master_process off; pid pid; error_log stderr;\n"
+        "daemon off; worker_processes 2; pid pid; error_log stderr;\n"
         f"events {{ worker_connections {NGINX_CONNECTIONS}; }}\n"
         f"http {{ access_log off; {paths}\n{text}}}\n"
     )

@@ -4,6 +4,7 @@ import asyncio
 import http.client
 import json
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -14,6 +15,7 @@ from functools import partial
 from multiprocessing import get_context
 
 import aiohttp
+import psutil
 import pytest
 
 from kvstore.security.tls import client_context
@@ -27,7 +29,6 @@ from tests.support.waiting import WAIT_S, wait_for
 HOST = "127.0.0.1"
 NO_ANSWER = 0
 UNKNOWN = {NO_ANSWER, 502, 504}
-LIMITS = {"nginx": "limit_conn ringkv_writes 384", "haproxy": "int gt 192"}
 
 pytestmark = [
     pytest.mark.long,
@@ -169,6 +170,24 @@ def test_a_rolling_restart_fails_no_request_and_repeats_none(cluster, ports):
         restart_each(cluster, lambda node: node.stop(WAIT_S), wait_for_rounds)
 
 
+def test_a_reload_of_nginx_fails_no_write(cluster, ports):
+    master = int((cluster.directory / f"nginx-{ports['nginx']}/pid").read_text())
+
+    def workers():
+        return set(psutil.Process(master).children())
+
+    def write(caller, name, number):
+        caller.close()  # a reload closes idle connections, which is no fault
+        assert caller.attempt("PUT", f"/v1/kv/reloaded-{name}", b"x")[0] in (200, 201)
+
+    with calling(cluster, {"nginx": ports["nginx"]}, write, callers=8) as wait_for_rounds:
+        for _ in range(20):
+            old = workers()
+            os.kill(master, signal.SIGHUP)
+            wait_for(lambda old=old: not old & workers(), "the old workers have ended")
+            wait_for_rounds()
+
+
 def test_a_kill_repeats_no_write(cluster, ports):
     def write(caller, name, number):
         """Nobody else writes these keys, so only a repetition can find them changed."""
@@ -195,11 +214,13 @@ def frozen(nodes):
 
 
 def lowered(name, folder):
-    """Return a proxy's file with a limit of four small writes."""
-    text = FILES[name].read_text()
-    assert text.count(LIMITS[name]) == 1
+    """Return a proxy's file with limits of four writes, eight reads and eight uploads."""
+    limits = iter((" 4", " 8"))
+    limit = r"(?:(?<=int gt)|(?<=ringkv_writes)|(?<=ringkv_other)) \d+"
+    text, count = re.subn(limit, lambda _: next(limits), FILES[name].read_text())
+    assert count == 2
     file = folder / FILES[name].name
-    file.write_text(text.replace(LIMITS[name], LIMITS[name].rpartition(" ")[0] + " 4"))
+    file.write_text(text)
     return file
 
 
@@ -231,6 +252,10 @@ def test_only_the_excess_is_refused_and_transfers_do_not_count(cluster, db, name
                 for n, caller in enumerate(callers)
             }
             wait_for(lambda: any(each.done() for each in keys), "the proxy refuses a request")
+            watchers = [connect() for _ in range(20)]
+            for watcher in watchers:
+                watcher.request("GET", "/v1/watch?prefix=none", headers=watcher.login)
+        assert {stack.enter_context(each.getresponse()).status for each in watchers} == {200}
         answers = {f"{name}-flood{n}": each.result() for each, n in keys.items()}
         refused = {key: body for key, (status, body, _) in answers.items() if status == 429}
         assert {json.loads(body)["type"] for body in refused.values()} == {"/problems/overloaded"}
