@@ -1,4 +1,4 @@
-"""Concurrent calls of a new client wait for one fetch of the routing table, without polling."""
+"""Concurrent calls of a new client wait for one fetch of the routing table."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -43,8 +43,27 @@ def test_a_second_call_sleeps_until_the_table_has_arrived(core):
     assert next(second, "has ended") == "has ended"
 
 
-def is_refused(flow):
-    assert isinstance(flow.send([NotSent("a:1: connection refused")]), Pause)
+def test_waiting_calls_sleep_through_retries_and_fail_with_their_reason():
+    now = [0.0]
+    core = ClientCore(["a:1"], now=lambda: now[0])
+    core.new_signal = Flag
+    first, second = core.ready(5), core.ready(3)
+    next(first)
+    pause = next(second)
+    assert isinstance(first.send([NotSent("a:1: connection refused")]), Pause)
+    assert not pause.until.is_set
+    now[0] = 3
+    with pytest.raises(Unavailable, match="connection refused"):
+        next(second)
+
+
+def test_threads_wait_without_a_lock_which_would_block_other_greenlets():
+    core = ClientCore(["a:1"], now=lambda: 0.0)
+    first, second = core.ready(5), core.ready(5)
+    next(first)
+    pause = next(second)
+    assert pause.until is None
+    assert pause.seconds < 0.01
 
 
 def is_denied(flow):
@@ -56,7 +75,7 @@ def is_cancelled(flow):
     flow.close()
 
 
-@pytest.mark.parametrize("end", [is_refused, is_denied, is_cancelled])
+@pytest.mark.parametrize("end", [is_denied, is_cancelled])
 def test_a_waiting_call_fetches_the_table_itself_if_the_first_one_gets_none(core, end):
     first, second = core.ready(5), core.ready(5)
     next(first)
