@@ -87,6 +87,7 @@ def test_a_join_table_is_split_with_a_remark(header):
     [
         ('"a,b"\n"1,10"\n', {}),
         ('a,b\n"1,10"\n', {}),
+        ('a,b\n# x,y\n"1,10"\n', {"comment": "#"}),
         ("a,b\n1,10\n", {"delimiter": "tab"}),
         ("sep=;\na,b\n1,10\n", {}),
         ("a,b;c\n1,10;x\n", {}),
