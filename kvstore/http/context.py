@@ -258,7 +258,6 @@ async def encoded_answer(
         ProblemError: 429, if the response is large and cannot be buffered, unless `has_written`.
     """
     spool = call.context.spool
-    call.context.turns.note_data(size_bytes)
     body = await offload(size_bytes, encode, thread=call.context.turns.thread)
     if len(body) > UNSPOOLED_BYTES_MAX:
         await spool.wait_for_writes()  # or responses would pile up in front of a slow disk

@@ -4,10 +4,6 @@ Nobody knows how much a read will return. So a request reserves the most that it
 common budget, and waits in a FIFO queue until that is free. Its *turn* ends when its response is
 encoded. A turn never waits for an HTTP client: bodies and responses wait in the `spool`.
 
-Most requests need far less than they reserve, and between distant nodes a few turns would limit
-their rate. So each request that completes lets twice its reservation begin, even above the budget.
-That does not apply within `LARGE_RECENT_S` of a request with much data.
-
 A turn does wait for the cluster, so requests for a stopped slot could take all turns. Therefore, if
 the queue stops moving, all slots are probed. Those that do not answer are *silent*:
 
@@ -23,7 +19,6 @@ import asyncio
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from math import inf
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvstore.common.tasks import start_logged
@@ -45,13 +40,6 @@ PROBE_S: Final = 0.75
 LAST_ATTEMPT_S: Final = 1.0
 """Time before its deadline at which a request stops waiting for silent slots; at most a quarter of
 its timeout. After half of that time it stops waiting for a turn too."""
-
-LARGE_BYTES: Final = 262_144
-LARGE_RECENT_S: Final = 10.0
-"""After a request with this much data, the budget is strict for this long."""
-
-OVERBOOKING_MAX: Final = 16
-"""Limit on the reservations while all requests are small, as a multiple of the budget."""
 
 
 class _NeedsSilentSlotsError(Exception):
@@ -96,7 +84,6 @@ class Turns:
         self._stuck_bytes = 0
         """The part of `_used_bytes` that belongs to stuck turns."""
         self._moved_at = 0.0
-        self._large_at = -inf
         self.requests = 0
         """The number of requests that have a turn, or wait."""
         self._monitor: asyncio.Task[None] | None = None
@@ -129,13 +116,9 @@ class Turns:
                     await self._begin(turn, deadline - last_attempt_s / 2 - now())
                     if may_wait:
                         turn.silent = self._client.silent_slots
-                    result = await work(turn)
+                    return await work(turn)
                 except _NeedsSilentSlotsError as error:
                     slots = error.slots
-                else:
-                    if self._loop.time() - self._large_at > LARGE_RECENT_S:
-                        self._overbook(turn)
-                    return result
                 finally:
                     self._end(turn)
                 may_wait = await self._wait_for(slots, deadline - last_attempt_s - now())
@@ -145,16 +128,6 @@ class Turns:
                 self._monitor.cancel()
                 self._monitor = None
                 self._client.silent_slots.clear()
-
-    def note_data(self, size_bytes: int) -> None:
-        """Record the size of a request's body, or of what it has read."""
-        if size_bytes >= LARGE_BYTES:
-            self._large_at = self._loop.time()
-
-    def _overbook(self, ending: Turn) -> None:
-        """Begin turns for twice the reservation of one that is about to end."""
-        limit = self._used_bytes + 2 * ending.size_bytes
-        self._start_within(min(limit, OVERBOOKING_MAX * self._bytes_max))
 
     def shrink(self, turn: Turn, size_bytes: int) -> None:
         """Lower the reservation of a running turn, which has found that it needs at most this."""
@@ -188,9 +161,7 @@ class Turns:
             self._start_next()
 
     def _start_next(self) -> None:
-        self._start_within(self._bytes_max + min(self._stuck_bytes, self._bytes_max // 2))
-
-    def _start_within(self, limit: int) -> None:
+        limit = self._bytes_max + min(self._stuck_bytes, self._bytes_max // 2)
         while self._queue:
             turn = self._queue[0]
             if not turn.begun.cancelled():

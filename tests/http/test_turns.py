@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import AsyncExitStack
+from math import inf
 
 import pytest
 
@@ -15,6 +16,7 @@ from kvstore.node.routing.router import slot_for
 from kvstore.security.access import EVERYTHING
 from tests.support.fake_node import FakeNode, SlowNode
 from tests.support.http_harness import serving
+from tests.support.node_harness import running
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -73,7 +75,7 @@ class StoppedSlotNode(FakeNode):
         return await super().submit(request, access)
 
 
-@pytest.mark.parametrize("ask", [listing, reading, snapshot])
+@pytest.mark.parametrize("ask", [listing, snapshot])
 async def test_requests_beyond_the_budget_wait_and_get_429_before_their_deadline(ask):
     node = SlowNode()
     async with serving(node, TWO_TURNS) as http:
@@ -98,27 +100,43 @@ async def test_batches_without_gets_reserve_memory_only_for_their_bodies():
         assert turns.has_room(2 * VALUES_TURN_BYTES)
 
 
-class DistantNode(FakeNode):
-    """Each request takes 0.2 s."""
-
-    running = most = 0
-
-    async def submit(self, request, access=EVERYTHING):
-        self.running += 1
-        self.most = max(self.most, self.running)
-        await asyncio.sleep(0.2)
-        self.running -= 1
-        return await super().submit(request, access)
-
-
-@pytest.mark.parametrize(("value_bytes", "is_small"), [(100, True), (300_000, False)])
-async def test_only_requests_with_little_data_may_exceed_the_budget(value_bytes, is_small):
-    node = DistantNode()
+async def test_short_batches_of_gets_begin_in_small_turns_when_turns_are_scarce():
+    node = SlowNode()
     async with serving(node, TWO_TURNS) as http:
-        await http.ask("PUT", "/v1/kv/%7Ba%7D0", bytes(value_bytes))
-        answers = await asyncio.gather(*(reading(http, "a", timeout=2) for _ in range(60)))
-        assert {answer.status for answer in answers} == ({200} if is_small else {200, 429})
-        assert (node.most > 2) == is_small
+        turns = http.app.context.turns
+        waiting = [asyncio.create_task(reading(http, "a")) for _ in range(8)]
+        await until(lambda: turns.requests == 8, "all have arrived")
+        running_turns = len(turns._running)
+        late = await reading(http, "a", timeout=0.1)
+        node.go_on.set()
+        assert (running_turns, late.problem) == (6, "overloaded")
+        assert [(await each).status for each in waiting] == [200] * 8
+
+
+@pytest.mark.parametrize("gets_a_turn", [True, False])
+async def test_a_batch_that_overflows_its_small_turn_repeats_only_its_gets(
+    monkeypatch, gets_a_turn
+):
+    monkeypatch.setattr("kvstore.http.batch.TRIAL_ANSWER_BYTES", 1_000)
+    async with running() as site, serving(view=site.node, settings=TWO_TURNS) as http:
+        await batch(http, [each | {"op": "put", "value": "x" * 600} for each in gets("a")])
+        turns = http.app.context.turns
+        others_end = asyncio.Event()
+        others = [
+            asyncio.create_task(turns.run(lambda _: others_end.wait(), 10 << 20, inf))
+            for _ in range(2)
+        ]
+        await until(lambda: turns.requests == 2, "no room is left for a full turn")
+        asking = asyncio.create_task(batch(http, [*gets("a"), {"op": "incr", "key": "n"}], 5))
+        await until(lambda: turns._queue, "the gets wait for a full turn")
+        if not gets_a_turn:
+            await asking
+        others_end.set()
+        await asyncio.gather(*others)
+        *read, counted = json.loads((await asking).body)["results"]
+        assert (counted["status"], counted["value"]) == (200, 1)
+        expected = (200, "x" * 600) if gets_a_turn else (429, None)
+        assert [(each["status"], each.get("value")) for each in read] == [expected] * 10
 
 
 async def test_callers_that_leave_give_up_their_turns():

@@ -27,9 +27,11 @@ async def test_a_request_collects_one_full_answer_however_many_nodes_it_asks(tmp
         node = cluster.sites[0].node
         await node.submit(request_of([Put(key, value) for key in keys]))
         monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1_000)
-        response = await node.submit(request_of([*map(Get, keys)]))
-    served = [result for result in response.results if result != NO_ROOM]
-    assert [*map(type, served)] == [Found, Found]
+        for first in range(10):  # the first keys are local in some rounds, and forwarded in others
+            response = await node.submit(request_of([*map(Get, keys[first:])]))
+            assert [*map(type, response.results[:2])] == [Found, Found]
+            served = [result for result in response.results if result != NO_ROOM]
+            assert len(served) <= 4  # two local reads may end after the forwarded ones
 
 
 async def test_reads_that_have_waited_for_a_leader_count_too(tmp_path, monkeypatch):

@@ -19,7 +19,7 @@ from kvstore.cluster.operations import Code, Failed, Get
 from kvstore.node.ports.checks import are_valid, check_request, faults_of
 from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.request_metrics import OPERATIONS, outcome_of
-from kvstore.node.routing.pending_request import PendingRequest
+from kvstore.node.routing.pending_request import LocalCall, PendingRequest
 from kvstore.security.access import NO_RESERVATION, Gate
 from kvstore.wire.protocol import Response, SnapshotResponse
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from kvstore.node.ports.sampler import Sampler
     from kvstore.node.ports.slow_calls import SlowCalls
     from kvstore.node.routing.admission import Admission
-    from kvstore.node.routing.pending_request import Caller, LocalCall
+    from kvstore.node.routing.pending_request import Caller
     from kvstore.security.audit import AuditLog
     from kvstore.wire.protocol import Request
 
@@ -204,6 +204,8 @@ class Dispatcher:
                 request = gate.admitted
             count = len(request.ops)
             pending = PendingRequest(request, caller, begun, [None] * count, count, gate)
+            if type(caller) is LocalCall:
+                pending.lower_answer_limit = caller.lower_answer_limit
             (accepted if count else complete).append(pending)
         if refusals:
             caller.answer(refusals)
