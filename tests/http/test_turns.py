@@ -139,6 +139,19 @@ async def test_a_batch_that_overflows_its_small_turn_repeats_only_its_gets(
         assert [(each["status"], each.get("value")) for each in read] == [expected] * 10
 
 
+async def test_gets_are_not_repeated_after_their_batch_has_deleted_their_keys(monkeypatch):
+    monkeypatch.setattr("kvstore.http.batch.TRIAL_ANSWER_BYTES", 1_000)
+    async with running() as site, serving(view=site.node, settings=TWO_TURNS) as http:
+
+        async def take(tag):
+            answer = await batch(http, gets(tag) + [each | {"op": "delete"} for each in gets(tag)])
+            return [each.get("value") for each in json.loads(answer.body)["results"][:10]]
+
+        for tag in "abcdef":
+            await batch(http, [each | {"op": "put", "value": "x" * 600} for each in gets(tag)])
+        assert await asyncio.gather(*map(take, "abcdef")) == [["x" * 600] * 10] * 6
+
+
 async def test_callers_that_leave_give_up_their_turns():
     async with serving(SlowNode(), TWO_TURNS) as http:
         turns = http.app.context.turns
