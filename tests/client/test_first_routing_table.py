@@ -57,6 +57,13 @@ def test_waiting_calls_sleep_through_retries_and_fail_with_their_reason():
         next(second)
 
 
+def test_a_new_call_does_not_wait_for_another_call_s_pause(core):
+    first = core.ready(5)
+    next(first)
+    assert isinstance(first.send([NotSent("a:1: connection refused")]), Pause)
+    assert isinstance(next(core.ready(0.1)), Exchange)
+
+
 def test_threads_wait_without_a_lock_which_would_block_other_greenlets():
     core = ClientCore(["a:1"], now=lambda: 0.0)
     first, second = core.ready(5), core.ready(5)
