@@ -100,6 +100,10 @@ def test_a_quoted_name_or_another_delimiter_keeps_one_column(content, options):
     assert list(read(content, "a,b", **options)[0]) == ["1,10"]
 
 
+def test_rows_without_a_comma_keep_one_column():
+    assert list(read("a,b\nunknown\n", "a,b")[0]) == ["unknown"]
+
+
 def test_a_space_after_any_comma_keeps_one_column():
     assert list(read("a,b, c\n1,2, 3\n", "a,b, c")[0]) == ["1,2, 3"]
 
