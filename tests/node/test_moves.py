@@ -29,6 +29,7 @@ from kvstore.cluster.topology.changes import (
 from kvstore.cluster.topology.document import TopologyError
 from kvstore.cluster.topology.owners import owners_of
 from kvstore.node.views.placement_records import Newcomer
+from kvstore.node.views.status_board import HANDOVER_GRACE_MS
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import PART_ROW, prefix_end
 from tests.support.cluster_harness import SLOT_COUNT, Cluster, Site, all_at, running_cluster
@@ -146,6 +147,24 @@ async def test_nodes_stay_ready_while_slots_move(tmp_path: Path) -> None:
         await change_and_wait(cluster, Weigh("n5", 1.0))
         asking.cancel()
     assert reasons == {""}
+
+
+async def test_a_handover_does_not_count_from_the_slot_s_last_outage(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.node.views.status_board.COUNT_CACHE_MS", 60_000)
+    async with running() as site:
+        board, table = site.node.board, type(site.node.table)
+
+        def reason_without_primaries() -> str:
+            with monkeypatch.context() as patch:
+                patch.setattr(table, "leader_of", lambda *_: None)
+                patch.setattr(table, "leaders_of", lambda _, numbers: [None for _ in numbers])
+                return board.not_ready_reason()
+
+        await until(lambda: not board.not_ready_reason(), "the node serves")
+        assert reason_without_primaries() == ""
+        assert board.not_ready_reason() == ""
+        await asyncio.sleep(2 * HANDOVER_GRACE_MS / 1_000)
+        assert reason_without_primaries() == ""
 
 
 @pytest.mark.long
