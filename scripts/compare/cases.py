@@ -159,12 +159,12 @@ def loads_of_round(case: Case, keys: int, number: int, rounds: int) -> tuple[Loa
         return load, load
     starts = sorted(load.stored)[: 1 - PAGE_KEYS : PAGE_DISTANCE_KEYS]
     groups = rounds + 1
-    warm_up = replace(load, page_starts=starts[::groups], pages_once=True)
+    warm_up = replace(load, page_starts=starts[::groups])
     if not case.first_visits:
-        return warm_up, replace(warm_up, pages_once=False)
+        return warm_up, warm_up
     if len(starts) < groups:
         raise PhaseFailed(f"first visits need --keys {groups * PAGE_DISTANCE_KEYS} or more")
-    return warm_up, replace(warm_up, page_starts=starts[number + 1 :: groups])
+    return warm_up, replace(warm_up, page_starts=starts[number + 1 :: groups], pages_once=True)
 
 
 @cache
@@ -176,9 +176,3 @@ def zipf_weights(count: int) -> list[float]:
 def prefix_of(key: str) -> str:
     """Return the prefix that a key shares with the other keys of its load."""
     return key.partition(":")[0] + ":"
-
-
-def any_page(load: Load) -> tuple[str, str]:
-    """Return the prefix and the first key of a random sorted page."""
-    start = random.choice(load.page_starts)
-    return prefix_of(start), start

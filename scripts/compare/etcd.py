@@ -29,8 +29,9 @@ from scripts.common.loops import (
 )
 from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
-from scripts.compare.cases import PAGE_KEYS, any_page
+from scripts.compare.cases import SORTED_PAGE
 from scripts.compare.processes import Processes
+from scripts.compare.sorted_pages import pages_phase
 from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
 from scripts.compare.transfers import ACCOUNT_PREFIX, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 
@@ -41,7 +42,7 @@ except ImportError:
     grpc = rpc = None
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sized
     from pathlib import Path
 
     from scripts.common.figures import Timing
@@ -191,7 +192,7 @@ class Etcd:
                     "get": self._get,
                     f"put_many-{BATCH_KEYS}": self._put_many,
                     f"get_many-{BATCH_KEYS}": self._get_many,
-                    f"sorted-page-{PAGE_KEYS}": self._sorted_page,
+                    SORTED_PAGE: pages_phase(self._scan),
                     f"put{tasks}": lambda load, s: in_tasks(self._opened_put(load), s),
                     f"get{tasks}": lambda load, s: in_tasks(self._opened_get(load), s),
                     "put-half-peak": lambda load, s: at_half_of_peak(self._opened_put(load), s),
@@ -249,14 +250,9 @@ class Etcd:
 
         return repeat(call, seconds, BATCH_KEYS)
 
-    def _sorted_page(self, load: Load, seconds: float) -> Timing:
-        def call() -> None:
-            prefix, start = any_page(load)
-            end = above_prefix(prefix.encode())
-            page = self._kv.Range(get_request(start, range_end=end, limit=PAGE_KEYS))
-            assert len(pairs_of(page)) == PAGE_KEYS
-
-        return repeat(call, seconds, PAGE_KEYS)
+    def _scan(self, prefix: str, start: str, limit: int) -> Sized:
+        end = above_prefix(prefix.encode())
+        return pairs_of(self._kv.Range(get_request(start, range_end=end, limit=limit)))
 
     def _opened_put(self, load: Load) -> CallContext:
         return self._calling(lambda kv: kv.Put(put_request(random.choice(load.drawn), load.value)))

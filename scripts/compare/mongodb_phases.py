@@ -25,12 +25,8 @@ from scripts.common.cluster import CLIENT_TIMEOUT_S
 from scripts.common.loops import TASKS, run_async
 from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
-from scripts.compare.cases import (
-    CASES,
-    PAGE_KEYS,
-    SORTED_PAGE,
-    any_page,
-)
+from scripts.compare.cases import CASES, SORTED_PAGE
+from scripts.compare.sorted_pages import pages_phase
 from scripts.compare.store import Entrant
 from scripts.compare.tasks import blocking_phase, concurrent_phases, tasks_phase
 from scripts.compare.transfers import ACCOUNT_PREFIX, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
@@ -129,13 +125,10 @@ class Clients:
             found = self._blocking[concern].batches.find({"_id": {"$in": load.draw(BATCH_KEYS)}})
             assert len(found.to_list()) == BATCH_KEYS
 
-        def sorted_page(load: Load) -> None:
-            assert len(_scan(self._blocking[concern], *any_page(load), PAGE_KEYS)) == PAGE_KEYS
-
         return {
             "get": blocking_phase(lambda load: _get(self._blocking[concern], load)),
             f"get_many-{BATCH_KEYS}": blocking_phase(get_many, BATCH_KEYS),
-            SORTED_PAGE: blocking_phase(sorted_page, PAGE_KEYS),
+            SORTED_PAGE: pages_phase(lambda *page: _scan(self._blocking[concern], *page)),
             **concurrent_phases("get", lambda load: _get(self._shared[concern], load)),
             **ycsb.phases(
                 blocking=lambda: _ycsb_calls(self._blocking[concern]),

@@ -16,7 +16,8 @@ from kvstore.cluster.operations import above_prefix
 from scripts.common.loops import TASKS, repeat_async
 from scripts.compare import ycsb
 from scripts.compare.bookings import BOOKING_TASKS, any_seat, next_ticket
-from scripts.compare.cases import PAGE_KEYS, any_page
+from scripts.compare.cases import SORTED_PAGE
+from scripts.compare.sorted_pages import async_pages_phase
 from scripts.compare.tasks import concurrent_phases, tasks_phase
 from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
 from scripts.speed.phases import COUNTER
@@ -111,7 +112,7 @@ class Tables:
             "get": _one_caller(self._get),
             f"put_many-{BATCH_KEYS}": _one_caller(self._put_many, BATCH_KEYS),
             f"get_many-{BATCH_KEYS}": _one_caller(self._get_many, BATCH_KEYS),
-            f"sorted-page-{PAGE_KEYS}": _one_caller(self._sorted_page, PAGE_KEYS),
+            SORTED_PAGE: async_pages_phase(self._scan),
             f"incr-one-key-{TASKS}-tasks": tasks_phase(lambda _: self.fetch(INCR, COUNTER)),
             "transfer": _one_caller(self._transfer),
             f"transfer-{TRANSFER_TASKS}-tasks": tasks_phase(self._transfer, TRANSFER_TASKS),
@@ -136,9 +137,6 @@ class Tables:
 
     def _scan(self, prefix: str, start: str, limit: int) -> Awaitable[Any]:
         return self.fetch(SCAN, start, above_prefix(prefix.encode()).decode(), limit)
-
-    async def _sorted_page(self, load: Load) -> None:
-        assert len(await self._scan(*any_page(load), PAGE_KEYS)) == PAGE_KEYS
 
     def _transfer(self, _: Load) -> Awaitable[object]:
         return self._pool.use(partial(_serializable, partial(_transfer, any_two())))

@@ -49,9 +49,10 @@ how many times better ringkv is.
 - A *booking* is such a transaction that scans a prefix with five keys, and writes one of them.
   MongoDB also writes a document for the prefix, to be serializable.
 - A *sorted-page* has keys of a prefix in order. Its cost grows with the number of slots that
-  ringkv reads, and with the remaining keys of the prefix in etcd. *ringkv* reads each page for the
-  first time, whereas the others repeat these pages until the phase ends. In *repeated*, ringkv has
-  also read them before.
+  ringkv reads, and with the remaining keys of the prefix in etcd. Every store reads the same
+  pages, each of them once and for the first time. That is too brief to measure CPU time.
+  MongoDB's two kinds of read share their servers, so one of them reads the pages second.
+  In *repeated* and *one-tag*, all stores repeat pages that they have read before.
 - In *one-tag*, the keys share a tag, so ringkv has them in one slot.
 - *http* uses wrk with 32 connections.
 - *half-peak* loads each store with half of its own highest rate. The ratio compares the p99.
@@ -169,12 +170,14 @@ def row(case: Case, name: str, groups: dict[str, list[Sample]]) -> list[str]:
         spread(getattr(sample, figure) for sample in samples).median
         for figure in ("servers_cpu_us", "client_cpu_us")
     ]
+    # CPU time is counted in steps of 10 ms, and a fast store ends its first visits sooner.
+    has_cpu_time = not (case.by_p99 or case.first_visits)
     return [
         case.name,
         name,
         rate_cell(samples),
         *map(milliseconds, latencies_ms(samples)),
-        *("" if case.by_p99 else microseconds(us) for us in figures),
+        *(microseconds(us) if has_cpu_time else "" for us in figures),
         *(ratio_cell(case, ours, name, groups) for ours in (OURS, OURS_ONE_SLOT)),
     ]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import signal
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -12,20 +11,14 @@ from typing import TYPE_CHECKING
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
-from scripts.common.figures import timing_of
-from scripts.common.loops import TASKS, at_half_of_peak, repeat
+from scripts.common.loops import TASKS, at_half_of_peak
 from scripts.common.machine import release
 from scripts.common.secure_cluster import start
 from scripts.compare import bookings, transfers, ycsb
-from scripts.compare.bulk import timed
-from scripts.compare.cases import (
-    ONE_SLOT_CASES,
-    PAGE_KEYS,
-    SORTED_PAGE,
-    prefix_of,
-)
+from scripts.compare.cases import ONE_SLOT_CASES, SORTED_PAGE
 from scripts.compare.imports import run_load, write_import
 from scripts.compare.ratios import OURS, OURS_ONE_SLOT
+from scripts.compare.sorted_pages import pages_phase
 from scripts.compare.store import BULK_PREFIX, Entrant
 from scripts.speed.phases import PHASES, Target, calling, one_get, one_put, store_all, tasks_incr
 
@@ -112,7 +105,7 @@ class RingKV:
                 promise="write: fsynced on 2 of 3; read: linearizable",
                 phases={
                     **{name: self._phase(phase) for name, phase in phases.items()},
-                    SORTED_PAGE: self._sorted_pages,
+                    SORTED_PAGE: pages_phase(self._scan),
                     **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
                 only_cases=ONE_SLOT_CASES if self._has_one_slot else None,
@@ -124,26 +117,13 @@ class RingKV:
         assert self._client is not None
         return [balance for _, balance in self._client.scan(transfers.ACCOUNT_PREFIX)]
 
-    def _sorted_pages(self, load: Load, seconds: float) -> Timing:
-        client = self.target(load).client
-
-        def read(start: str) -> None:
-            page = client.scan(prefix_of(start), ordered=True, start=start, limit=PAGE_KEYS)
-            assert len([*page]) == PAGE_KEYS
-
-        if load.pages_once and not self._has_one_slot:  # one slot has no merges to remember
-            latencies_s = [timed(partial(read, start)) for start in load.page_starts]
-            return timing_of(latencies_s, sum(latencies_s), PAGE_KEYS)
-        return repeat(lambda: read(random.choice(load.page_starts)), seconds, PAGE_KEYS)
+    def _scan(self, prefix: str, start: str, limit: int) -> list[object]:
+        assert self._client is not None
+        return [*self._client.scan(prefix, ordered=True, start=start, limit=limit)]
 
     def _ycsb_calls(self) -> ycsb.Calls:
-        client = self._client
-        assert client is not None
-
-        def scan(prefix: str, start: str, limit: int) -> list[object]:
-            return [*client.scan(prefix, ordered=True, start=start, limit=limit)]
-
-        return ycsb.Calls(client.get, client.put, scan)
+        assert self._client is not None
+        return ycsb.Calls(self._client.get, self._client.put, self._scan)
 
     @asynccontextmanager
     async def _async_ycsb_calls(self) -> AsyncIterator[ycsb.Calls]:

@@ -42,7 +42,7 @@ class Load:
     page_starts: Sequence[str] = ()
     """The first keys of the sorted pages to read."""
     pages_once: bool = False
-    """Whether a store that could remember sorted pages must read each of them exactly once."""
+    """Whether each sorted page is read exactly once, however long the phase is meant to take."""
 
     def draw(self, count: int) -> Sequence[str]:
         """Choose random keys. A slice of the shuffled list costs the client almost no time."""
