@@ -25,6 +25,10 @@ BUSY_MIN: Final = 0.9
 BUSY_MAX: Final = 1.2
 """Above this, the nodes were not limited to a core each."""
 
+CPU_NOTE: Final = (
+    "The load is meant to keep the busiest node at 100 % of its core. Its share differs for:"
+)
+
 THROUGHPUT: Final = attrgetter("calls_per_s")
 LATENCY: Final = attrgetter("median_latency_s")
 
@@ -49,12 +53,12 @@ def cpu_note(samples: Sequence[Sample]) -> str:
     shares = defaultdict(list)
     for sample in samples:
         shares[f"{sample.workload} on {sample.nodes} nodes"].append(sample.busy)
-    named = [
-        f"{name} ({100 * median(busy):.0f} %)"
+    lines = [
+        f"- {name}: {100 * median(busy):.0f} %\n"
         for name, busy in shares.items()
         if not BUSY_MIN <= median(busy) <= BUSY_MAX
     ]
-    return f"\nThe busiest node's core was not the limit for {', '.join(named)}.\n" if named else ""
+    return f"\n{CPU_NOTE}\n\n{''.join(lines)}" if lines else ""
 
 
 def growth_table(title: str, samples: Sequence[Sample]) -> str:

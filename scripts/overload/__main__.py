@@ -125,7 +125,7 @@ def _source(release: str, directory: Path) -> dict[str, Path]:
 @click.command()
 @click.option("--part", "names", type=click.Choice(list(PARTS)), multiple=True, default=list(PARTS))
 @click.option("--only", default="", help="A regular expression that selects loads. Writes no page.")
-@click.option("--runs", type=click.IntRange(1), help="Runs of each case.  [default: 1, 3 or 5]")
+@click.option("--runs", type=click.IntRange(1), help="Runs of each case.  [default: 3 or 5]")
 @click.option(
     "--last-release",
     is_flag=True,
@@ -158,7 +158,7 @@ def main(
     results: Path,
     page: Path | None,
 ) -> None:
-    """Measure bursts, overloads and mixtures. Takes 35 minutes, or 50 with the last release."""
+    """Measure bursts, overloads and mixtures. Takes 45 minutes, or 70 with the last release."""
     parts = {
         name: cases
         for name, part in PARTS.items()

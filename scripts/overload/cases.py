@@ -104,7 +104,7 @@ class Part:
     """Cases that are measured together."""
 
     cases: list[Case]
-    runs: int = 1
+    runs: int = 3
 
 
 _PUTS: Final = Case("puts", tasks=384)
@@ -130,7 +130,7 @@ MIXTURES: Final = [
 
 PARTS: Final = {
     "one-node": Part([_PUTS, *_PUTS.times(2, 5)], runs=5),
-    "plot": Part([*_PUTS.times(0.25, 0.5, 1), *CURVES["etcd"]], runs=3),  # the rest: one-node
+    "plot": Part([*_PUTS.times(0.25, 0.5, 1), *CURVES["etcd"]]),  # the rest: one-node
     "three-nodes": Part([_PUTS_ON_THREE, *_PUTS_ON_THREE.times(2, 5)], runs=5),
     "batches": Part([_BATCHES, *_BATCHES.times(2, 5)], runs=5),
     "bursts": Part([replace(case, clients=clients) for case in _BURSTS for clients in (4, 64)]),

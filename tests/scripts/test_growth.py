@@ -42,7 +42,7 @@ def test_a_ratio_compares_the_clusters_within_one_round():
 @pytest.mark.parametrize("busy", [0.6, 3.0])
 def test_the_table_names_a_result_that_one_core_has_not_limited(busy):
     samples = [Sample("gets", 3, 1, 1, 1.0), Sample("gets", 6, 1, 1, busy)]
-    assert growth_table("", samples).endswith(f"for gets on 6 nodes ({100 * busy:.0f} %).\n")
+    assert growth_table("", samples).endswith(f":\n\n- gets on 6 nodes: {100 * busy:.0f} %\n")
 
 
 @pytest.mark.virtual_time

@@ -22,7 +22,7 @@ from tests.simulation.search.plan import rng_of
 from tests.simulation.simulate import quiet
 
 CPU_SHARE = 0.026
-"""Chosen so that the results resemble the table, whose real nodes have twice this share."""
+"""Chosen so that the results resemble the table, whose real nodes have three times this share."""
 SLOT_COUNT = 256
 CLIENTS = 16
 VALUE = bytes(100)
