@@ -95,6 +95,10 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
     Key counts marked with `~` or "about" are estimates, and may differ between identical copies.
     Nodes count in the background, and `kvstore status` waits only 0.3 s for them. The key count of
     a large slot can be minutes old after a few writes.
+
+    The command waits up to --timeout for the first node's answer. If that answer is an error or
+    reports an outage, the other nodes get about two more seconds. --wait polls with a timeout of
+    two seconds.
     """
 
     def show() -> None:

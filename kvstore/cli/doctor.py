@@ -113,6 +113,9 @@ def doctor(url: str, timeout: float, output: str, directory: Path) -> int:
 
     -o name lists only the checks that warn or are bad. The exit status is 1 if a check is bad.
     Other formats also show advice, as checks with the state "advice".
+
+    The command waits for the cluster's report as long as `kvstore status` does. It then checks each
+    node's port, with a timeout of two seconds.
     """
     groups = {
         "cluster": asyncio.run(_cluster(url, timeout)),
