@@ -87,7 +87,7 @@ def readme_table(comparison: str, faults: str) -> str:
     if mset := rates.get((BATCHES, REDIS_MSET)):
         rates[BATCHES, "redis"] = mset
         ratios[BATCHES, "redis"] = ratios[BATCHES, REDIS_MSET]
-        tuning.append("Redis batches use one slot")
+        tuning.append("The keys of a Redis batch share a slot.")
     rows = [
         [title, *rates_row([(workload, store) for store in stores], rates, ratios)]
         for title, workload in README_ROWS.items()
@@ -101,12 +101,14 @@ def readme_table(comparison: str, faults: str) -> str:
         for fault, title in README_FAULTS.items():
             rows.append([title, *(waits.get((fault, name), "-") for name in names)])
         if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
-            tuning.append(f"{' and '.join(tuned)} failover timeouts are lowered to 1 s")
-    notes = [f"Measured with {origin(comparison)}; ≈ means within noise of the first column."]
-    if tuning:
-        notes.append(f"{'; '.join(tuning)}.")
+            tuning.append(f"The failover timeout of {' and '.join(tuned)} is lowered to 1 s.")
+    notes = [
+        "The highest rate is bold, and ≈ marks a rate that is within noise of the first column.",
+        *tuning,
+    ]
     if "mongodb" in stores:
-        notes.append("MongoDB is much faster with possibly stale reads.")
+        notes.append("MongoDB is much faster if its reads may return old values.")
+    notes.append(f"Measured with {origin(comparison)}.")
     return f"{table(['', *stores.values()], rows)}\n{fill(' '.join(notes), LINE_WIDTH)}"
 
 

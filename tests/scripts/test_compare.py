@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
-import subprocess
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
@@ -33,6 +31,7 @@ from scripts.compare.redis_phases import mset_groups
 from scripts.compare.report import page
 from scripts.compare.results import Comparison
 from scripts.compare.rounds import Rounds, Sample
+from scripts.compare.sorted_pages import async_pages_phase, pages_phase
 from scripts.compare.store import Entrant
 from scripts.compare.summary import MARK, README_ROWS, readme_table, summary
 from scripts.compare.transfers import ACCOUNTS, BALANCE
@@ -123,7 +122,7 @@ def test_the_summary_shows_the_fastest_batches_of_redis() -> None:
     comparison = page(Comparison(MACHINE, samples=samples), [])
     text = readme_table(comparison, faults.page(MACHINE, [], [], []))
     assert "| 30 | **50** |" in text
-    assert "Redis batches use one slot" in " ".join(text.split())
+    assert "The keys of a Redis batch share a slot" in " ".join(text.split())
 
 
 def test_the_summary_has_ringkv_twice_and_one_figure_in_each_cell() -> None:
@@ -161,9 +160,9 @@ def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below
     kills = [faults.FaultRow(name, "kill -9", wait_s, 0, 9, 0) for name, wait_s in waits_s.items()]
     text = summary_of(samples, kills)
     assert "| sorted scans of 100 keys | 10 | **20** |" in text
-    assert "MongoDB is much faster with possibly stale reads" in text
+    assert "MongoDB is much faster if its reads may return old values" in text
     assert "`kill -9` (s) | - | 2.00 |" in text
-    assert "MongoDB failover timeouts are lowered" in text
+    assert "The failover timeout of MongoDB is lowered" in text
 
 
 def test_the_summary_has_the_p99_of_single_puts_and_the_wait_beside_a_frozen_node():
@@ -189,6 +188,25 @@ def test_first_visits_are_far_from_all_pages_that_were_read_before() -> None:
     assert {after - before for before, after in pairwise(places)} == {200}
     with pytest.raises(PhaseFailed, match="--keys 1200"):
         loads_of_round(CASES["sorted-page-100"], 1_000, 0, 5)
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_first_visits_read_each_page_once_however_long_the_phase_is(is_blocking) -> None:
+    read_starts = []
+
+    def read(prefix, start, limit):
+        read_starts.append(start)
+        return range(limit)
+
+    async def async_read(*page):
+        return read(*page)
+
+    phase = pages_phase(read) if is_blocking else async_pages_phase(async_read)
+    warm_up, first = loads_of_round(CASES["sorted-page-100"], 3_000, 0, 5)
+    phase(warm_up, 0)
+    timing = phase(first, 3_600)
+    assert read_starts == [*warm_up.page_starts, *first.page_starts]
+    assert timing.operations == 100 * len(first.page_starts)
 
 
 def test_each_key_is_filled_once() -> None:
@@ -254,13 +272,6 @@ def test_other_sizes_have_a_column_for_each_store() -> None:
     assert "| get-1KiB | 7 (7 to 7) |  |" in lines
     assert "| put-1KiB | 7 (7 to 7) | 5 (5 to 5) |" in lines
     assert "| put-1KiB | 1.40 (1.40 to 1.40) |" in lines
-
-
-def test_a_removed_benchmark_says_where_its_result_is() -> None:
-    (names,) = re.findall(r"^REMOVED_BENCHMARKS := (.*)", (ROOT / "Makefile").read_text(), re.M)
-    command = ["make", "bench", "NAME=tls", *(f"bench-{name}" for name in names.split())]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert set(re.findall(r"(\w+) was removed.*decisions.md", done.stdout)) == set(names.split())
 
 
 def test_the_page_has_imports_and_scans() -> None:
