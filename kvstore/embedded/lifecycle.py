@@ -35,7 +35,7 @@ from kvstore.node.startup import Startup
 from kvstore.node.tasks import fatal_error_of, report_fault
 from kvstore.storage.datadir import DataDir, random_member_id
 from kvstore.storage.disk_space import DiskSpace
-from kvstore.storage.engine import DirectoryMoved, EngineError, EngineSyncError
+from kvstore.storage.engine import DirectoryMoved, EngineError, EngineSyncError, TableDamage
 from kvstore.storage.opening import Store, memory_store, open_store
 from kvstore.system.forks import after_fork_in_child
 
@@ -121,6 +121,7 @@ class EmbeddedNode:
             self.node = self.thread.call(start, START_TIMEOUT_S)
         except BaseException as error:
             try:
+                self._mark_if_bad_block(error.__cause__ if isinstance(error, SetupError) else error)
                 with suppress(CallTimedOut):
                     self.thread.call(self._undo_start, UNDO_TIMEOUT_S)
             finally:
@@ -343,7 +344,15 @@ class EmbeddedNode:
         if isinstance(error, DirectoryMoved):
             self._fail(f"this store has stopped: {error}, and open it again afterwards")
             return
-        self._fail(f"a write failed, this store is closed; open it again to continue: {error}")
+        advice = "open it again to continue"
+        if self._mark_if_bad_block(error):
+            advice += ". That rebuilds the store, unless a rebuild would lose data"
+        self._fail(f"a write failed, this store is closed; {advice}: {error}")
+
+    def _mark_if_bad_block(self, error: BaseException | None) -> bool:
+        """Request a rebuild if the error is a damaged table file; return whether it did."""
+        directory = self._directory
+        return isinstance(error, TableDamage) and bool(directory and directory.mark_bad_block())
 
     def _uncaught(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an uncaught exception; stop the store if it is a disk error or a broken invariant."""

@@ -19,6 +19,7 @@ from kvstore.client import InProcessTransport
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
 from kvstore.client.transport.epochs import ConnectionEpoch
 from kvstore.cluster.operations import Get, Scan, Write, results_of
+from kvstore.embedded.bad_blocks import open_or_rebuild
 from kvstore.embedded.forked import PICKLED
 from kvstore.embedded.lifecycle import EmbeddedNode
 from kvstore.embedded.read_pauses import pauses
@@ -53,7 +54,8 @@ class EmbeddedTransport:
         disk_reserve_bytes: int | None = None,
         slot_count: int | None = None,
     ) -> None:
-        self.store = EmbeddedNode(path, durability, disk_reserve_bytes, slot_count)
+        start = partial(EmbeddedNode, path, durability, disk_reserve_bytes, slot_count)
+        self.store = open_or_rebuild(path, start)
         self.thread = self.store.thread
         self.epoch = ConnectionEpoch()
         """The only connection epoch, because all replies come from one run of one store."""

@@ -8,8 +8,8 @@ newest of its key.
 
 Only the present generation of each slot is copied. Usually the scrub has replaced the damaged copy
 long before a compaction meets the block, and then no slot is affected. A slot that cannot be read
-to its end is marked as damaged, and its primary replaces it (rule 18). The index of expiry times is
-not copied: the node builds it again.
+to its end is marked as damaged, and its primary replaces it (rule 18). If that slot has no other
+copy, the rebuild is refused. The indexes are not copied: the node builds them again.
 
 The old store is only read. `DataDir.replace_store` puts the new one in its place, and keeps it.
 """
@@ -67,12 +67,16 @@ class RebuildError(SetupError):
     """The store was not rebuilt, and is as it was; the message says why."""
 
 
+class OnlyCopyDamaged(SetupError):
+    """The cause of a `RebuildError` if the rebuild would lose data that no other node has."""
+
+
 def rebuild_store(directory: DataDir) -> list[int]:
     """Repair a damaged store, by replacing it with a copy of the data that is still readable.
 
     Slots that cannot be read completely are marked as damaged, and are later restored from other
-    nodes. The rebuild is refused if any slot, damaged or not, has no replica on another node. The
-    error then says how to save the readable data with `kvstore dump`.
+    nodes. The rebuild is refused if such a slot has no replica on another node. The error
+    then says how to save the readable data with `kvstore dump`.
 
     The caller must have locked ``directory``.
 
@@ -151,17 +155,18 @@ def _copy_store(old: RocksEngine, new: RocksEngine, me: NodeId) -> list[int]:
         if key.startswith(keyspace.SLOT_ROW)
     }
     held = {number: row for number, row in rows.items() if row.holds_state}
-    if any(row.config.members == (me,) for row in held.values()):
-        raise SetupError(
-            "it has the only copy of some slots. `kvstore dump --data-dir ... --even-lost` saves"
-            " what is readable, for `kvstore load`"
-        )
     damaged = []
     for number, row in held.items():
         marked = _copy_slot(old, new, keyspace.record_prefix(number, row.generation), row, me)
-        if marked is not None:
-            meta[keyspace.meta_slot_key(number)] = encode_row(marked)
-            damaged.append(number)
+        if marked is None:
+            continue
+        if row.config.members == (me,):  # R21
+            raise OnlyCopyDamaged(
+                "it has the only copy of some slots, and cannot read all of their data. `kvstore"
+                " dump --data-dir ... --even-lost` saves what is readable, for `kvstore load`"
+            )
+        meta[keyspace.meta_slot_key(number)] = encode_row(marked)
+        damaged.append(number)
     _write(new, Table.META, list(meta.items()))
     return damaged
 

@@ -243,10 +243,32 @@ def test_a_truncated_manifest_is_a_lost_disk(directory):
     assert_refused(directory, "synced writes are lost")
 
 
-def test_the_only_copy_of_a_slot_is_not_rebuilt(directory):
+@pytest.mark.parametrize("kind", ["record", "entry", "content", "part"])
+def test_the_only_copy_of_a_slot_is_not_rebuilt_if_any_of_it_is_unreadable(directory, kind):
+    parts = {keyspace.PART_ROW + key(1, n): noise("part", 1, n) for n in range(ROWS)}
+    write(
+        directory,
+        meta={keyspace.meta_slot_key(1): row(directory.member_id)} | parts,
+        content={key(1, 15): noise("content", 1, 15)},
+    )
+    damage(directory, kind, 1, 15)
+    assert_refused(directory, "only copy")
+
+
+def test_a_missing_table_file_of_the_only_copy_is_not_taken_for_an_empty_one(directory):
+    write(directory, meta={keyspace.meta_slot_key(1): row(directory.member_id)})
+    for table in directory.database_path.glob("*.sst"):
+        if noise("record", 1, 15)[100:132] in table.read_bytes():
+            table.unlink()
+    assert_refused(directory, "not rebuilt")
+
+
+@pytest.mark.long
+def test_an_only_copy_that_is_readable_does_not_prevent_a_rebuild(directory):
     write(directory, meta={keyspace.meta_slot_key(2): row(directory.member_id)})
     damage(directory, "record", 1, 15)
-    assert_refused(directory, "only copy")
+    assert rebuild_store(directory) == [1]
+    assert all(key(2, n) in read(directory, Table.RECORDS) for n in (0, ROWS - 1))
 
 
 def test_a_disk_without_room_is_not_filled(directory, monkeypatch):

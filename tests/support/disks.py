@@ -122,3 +122,17 @@ def flip_in_tables(store: Path, content: bytes) -> None:
                 stream.seek(at)
                 stream.write(bytes([content[100] ^ 1]))
     assert found, "the content is in no table file"
+
+
+def table_files(store: Path, family: str) -> list[Path]:
+    """Return the table files of a column family, whose name is in the properties of each file."""
+    return [file for file in store.glob("*.sst") if b"name" + family.encode() in file.read_bytes()]
+
+
+def flip_in_table_of(store: Path, family: str, at: int | None = None) -> Path:
+    """Flip a bit in the largest file of a column family, by default in a block of rows."""
+    file = max(table_files(store, family), key=lambda file: file.stat().st_size)
+    content = bytearray(file.read_bytes())
+    content[len(content) // 3 if at is None else at] ^= 1
+    file.write_bytes(content)
+    return file

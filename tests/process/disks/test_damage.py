@@ -19,7 +19,7 @@ from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes
 from tests.nemesis.damage import DamageReports
 from tests.support.cluster_processes import SMALL, can_stop, command_here, kill, running_cluster
-from tests.support.disks import corrupt_a_record, flip_in_tables, small_disk
+from tests.support.disks import corrupt_a_record, flip_in_table_of, flip_in_tables, small_disk
 from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
@@ -146,6 +146,23 @@ def test_a_store_that_does_not_open_is_rebuilt_unless_it_is_the_only_copy(
             wait_for(lambda: figures(bad).get("repaired_total"), "copies are replaced")
             wait_for(lambda: not list(bad.directory.glob("damaged-*")), "all are replaced")
             assert db.get_many(list(values)) == values
+
+
+@pytest.mark.long
+def test_a_single_node_rebuilds_its_store_if_that_loses_nothing(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, nodes=1) as cluster:
+        (node,) = cluster.nodes
+        with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+            db.put_many(KEYS, ttl=86_400)
+            RocksEngine(stopped(node)).close()
+            flip_in_table_of(node.directory / "db", "expiry")
+            cluster.start_node(node)
+            cluster.wait_ready(WAIT_S)
+            assert command_here("compact", url=cluster.url).returncode != 0
+            db.put("other", 1)
+            assert "the store was rebuilt" in node.log_path.read_text()
+            assert db.get_many(list(KEYS)) == KEYS
+        wait_for(lambda: not list(node.directory.glob("damaged-*")), "the old store is deleted")
 
 
 def is_mostly_noted(store: Path) -> bool:
