@@ -31,6 +31,8 @@ class Search(Enum):
     """Clusters with transactions across slots. `make plants` runs these only for a named bug."""
     PHANTOMS = auto()
     """Clusters with transactions and the workloads of `phantoms` (rules 33 and 34)."""
+    LADDERS = auto()
+    """Clusters with the workload of `ladders` (rules 47 and 48)."""
     ONE_NODE = auto()
     """Clusters with transactions that begin with one node (rule 36)."""
 

@@ -16,7 +16,7 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation.workloads.phantoms import ROOTS, WORKLOADS
+from tests.simulation.workloads.phantoms import COMPETING, ROOTS
 
 KINDS = (
     *("put", "get", "get", "incr", "delete", "cas", "absent", "ttl"),
@@ -52,6 +52,9 @@ OVERLOAD_SHARE = 0.5
 SCANS_SHARE = 0.3
 PHANTOMS_SHARE = 0.35
 """Shares of the seeds with transactions; see `_with_overload` and `_with_scans`."""
+
+LADDERS_SHARE = 0.7
+"""Share of the seeds with phantom workloads across slots; see `_with_ladders`."""
 
 ONE_NODE_SHARE = 0.12
 """Share of the seeds with transactions whose cluster begins with one node (R36)."""
@@ -152,6 +155,15 @@ class Limits(NamedTuple):
     in_order_slots: int
 
 
+class StampKnobs(NamedTuple):
+    """How soon a node forgets a stamp, and how far apart a scan reads its slots (R47, R48)."""
+
+    journal_bytes: int
+    groups: int
+    source_pause_s: float
+    """If not 0, a merge asks one node after the other, with this pause."""
+
+
 class Knobs(NamedTuple):
     """Sizes of the production code, small enough to be reached (`knobs.py`)."""
 
@@ -176,6 +188,7 @@ class Knobs(NamedTuple):
     limits: Limits | None = None
     small_steps: bool = False
     """A merge covers two slots, and a step of a validation reads the log of one slot (R33)."""
+    stamps: StampKnobs | None = None
 
 
 @dataclass(frozen=True)
@@ -309,7 +322,8 @@ def draw_whole_plan(seed: int) -> Plan:
     faults = tuple(sorted((*plan.faults, *at_steps)))
     plan = replace(plan, transactions=work, faults=faults, knobs=knobs)
     plan = _with_one_node(plan, rng_of(seed, "one node"))
-    return _with_overload(_with_scans(plan, rng_of(seed, "scans")), rng_of(seed, "overload"))
+    plan = _with_ladders(_with_scans(plan, rng_of(seed, "scans")), rng_of(seed, "ladder workload"))
+    return _with_overload(plan, rng_of(seed, "overload"))
 
 
 def with_liveness(seed: int, plan: Plan) -> Plan:
@@ -395,13 +409,25 @@ def _with_scans(plan: Plan, rng: Random) -> Plan:
     if chance < SCANS_SHARE:
         work = work._replace(kinds=(*work.kinds, *("range",) * 4, "scan"))
     elif chance < SCANS_SHARE + PHANTOMS_SHARE:
-        workloads = rng.sample(WORKLOADS, 2)  # few, so that the workload clients meet
+        workloads = rng.sample(COMPETING, 2)  # few, so that the workload clients meet
         (root,) = rng.choices(ROOTS, weights=(1, 3))
         work = work._replace(kinds=(work.kinds[0], *workloads * 5), root=root, is_contended=True)
         # Competing transactions of one client wait for each other. Fewer plain operations
         # pay for the additional clients.
         plan = replace(plan, callers=3, workload_clients=1, burst_operations=2)
     return replace(plan, transactions=work)
+
+
+def _with_ladders(plan: Plan, rng: Random) -> Plan:
+    """In some seeds, add the workload for stamps, and let the nodes forget them soon."""
+    work = plan.transactions
+    assert work is not None
+    if work.root != ROOTS[1] or rng.random() >= LADDERS_SHARE:
+        return plan
+    journal_bytes, groups = rng.choice(((1 << 20, 128), (1 << 20, 1), (1 << 20, 2), (100, 128)))
+    stamps = StampKnobs(journal_bytes, groups, source_pause_s=rng.choice((0.0, 0.005, 0.02)))
+    work = work._replace(kinds=(*work.kinds, *("ladder",) * 8))
+    return replace(plan, transactions=work, knobs=plan.knobs._replace(stamps=stamps))
 
 
 def _with_overload(plan: Plan, rng: Random) -> Plan:

@@ -8,6 +8,7 @@ lost one. Every run of a function checks what it sees, also a run that does not 
 - *teams*: join one of two teams if the other is empty. After write skew, both would have members.
 - *coin*: move a coin to a new key, and update a pointer to it. The coin is where the pointer says.
 - *votes*: insert a vote and raise two counters, without a read. Both equal the number of votes.
+- *ladder*: see `tests.simulation.workloads.ladders`.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from itertools import count
 
 from kvstore.errors import OutcomeUnknown, WrongType
 from tests.simulation.workloads.keys import REFUSALS
+from tests.simulation.workloads.ladders import Ladder
 
-WORKLOADS = ("journal", "teams", "coin", "votes")
+COMPETING = ("journal", "teams", "coin", "votes")
+WORKLOADS = (*COMPETING, "ladder")
 ROOTS = ("{phantoms}", "phantoms/")
 """Prefixes of all keys: the first keeps them in one slot."""
 
@@ -127,6 +130,7 @@ class Worker:
             "teams": [partial(db.transact, self._join_team)],
             "coin": [partial(db.transact, each) for each in (self._move_coin, self._find_coin)],
             "votes": [*[vote] * 4, partial(db.transact, self._audit_votes), self._add_to_text],
+            "ladder": [lambda: Ladder(db, self._new_key("ladder:"), rng, self._report).run()],
         }
 
     async def work(self, workload):
