@@ -40,10 +40,12 @@ class SpeedReport(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         sync_ms: The time of its last or running fsync, from `rounded_sync_ms`.
         congested: The peers to which its link is congested.
+        backlog_percent: Its `DiskBacklog.percent`. Releases up to 0.11 neither send nor read it.
     """
 
     sync_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_MS_MAX)] = 0
     congested: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=NODES_MAX)] = ()
+    backlog_percent: Annotated[int, msgspec.Meta(ge=0)] = 0
 
     @property
     def is_fast(self) -> bool:
@@ -72,16 +74,26 @@ class Speeds:
         self._reports: dict[NodeId, SpeedReport] = {}
         self._delayed: set[NodeId] = set()
         """The nodes whose report is not fast."""
+        self._backlogs: dict[NodeId, int] = {}
+        """The backlog in percent of each node that reports one."""
 
     def learn(self, node: NodeId, report: SpeedReport | None) -> None:
         """Replace a node's report; None removes it."""
         self._delayed.discard(node)
+        self._backlogs.pop(node, None)
         if report is None:
             self._reports.pop(node, None)
             return
         self._reports[node] = report
         if not report.is_fast:
             self._delayed.add(node)
+        if report.backlog_percent:
+            self._backlogs[node] = report.backlog_percent
+
+    def peer_backlogs(self, me: NodeId) -> list[int]:
+        """Return the compaction backlogs, in percent, that the other reachable nodes report."""
+        backlogs = self._backlogs.items()
+        return [percent for node, percent in backlogs if node != me and node in self._reachable]
 
     def reports(self) -> dict[NodeId, SpeedReport]:
         """Return the reports of the reachable nodes."""
