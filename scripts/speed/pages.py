@@ -1,9 +1,9 @@
 """The phases with sorted pages, for `scripts.speed.release`.
 
-Nodes cache the keys of the pages that they have served (`kvstore.storage.key_order`), so a page's
-cost depends on earlier pages. Each phase therefore has keys of its own. A function of `PAGE_PHASES`
-stores them, and returns a function that runs one round. A round has a fixed number of calls, so
-that both clusters hold the same keys, and no first visit is repeated.
+Nodes of 0.11 cache the keys of the pages that they have served, so a page's cost depends on earlier
+pages. Each phase therefore has keys of its own. A function of `PAGE_PHASES` stores them, and
+returns a function that runs one round. A round has a fixed number of calls, so that both clusters
+hold the same keys, and no first visit is repeated.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ from kvstore.values.codec import version_from_text
 from tests.simulation.checkers.can_stop import SpareNodes
 from tests.simulation.checkers.leaks import REST_ENTRIES_MAX, container_sizes
 from tests.simulation.checkers.linearizability import Conflicted
+from tests.simulation.checkers.ordered_index import check_no_index_fault
 from tests.simulation.checkers.replica_invariants import Life, ReplicaInvariants, check_log
 from tests.simulation.runtime.process_loop import Violation
 
@@ -88,6 +89,7 @@ class ClusterInvariants:
             self._bounded(machine, node)
             self._spare_nodes.look(machine)
             self._check_forwarded(machine, node)
+            check_no_index_fault(node)
             is_rotten = machine.disk.is_rotten
             life = self._life(machine)
             for slot in node.table.slots:

@@ -56,6 +56,9 @@ PHANTOMS_SHARE = 0.35
 LADDERS_SHARE = 0.7
 """Share of the seeds with phantom workloads across slots; see `_with_ladders`."""
 
+INDEX_SHARE = 0.8
+"""Share of the seeds with transactions in which nodes have an ordered index."""
+
 ONE_NODE_SHARE = 0.12
 """Share of the seeds with transactions whose cluster begins with one node (R36)."""
 
@@ -164,6 +167,14 @@ class StampKnobs(NamedTuple):
     """If not 0, a merge asks one node after the other, with this pause."""
 
 
+class IndexKnobs(NamedTuple):
+    """When the ordered index starts, how quickly it is built, and which pages it serves."""
+
+    pages_to_start: int
+    bytes_per_ms: int
+    keys_per_slot: int
+
+
 class Knobs(NamedTuple):
     """Sizes of the production code, small enough to be reached (`knobs.py`)."""
 
@@ -189,6 +200,8 @@ class Knobs(NamedTuple):
     small_steps: bool = False
     """A merge covers two slots, and a step of a validation reads the log of one slot (R33)."""
     stamps: StampKnobs | None = None
+    index: IndexKnobs | None = None
+    """Without these, no node serves enough pages to start its ordered index."""
 
 
 @dataclass(frozen=True)
@@ -321,6 +334,7 @@ def draw_whole_plan(seed: int) -> Plan:
     knobs = plan.knobs._replace(scrub_bytes_per_s=131_072) if "rot" in allowed else plan.knobs
     faults = tuple(sorted((*plan.faults, *at_steps)))
     plan = replace(plan, transactions=work, faults=faults, knobs=knobs)
+    plan = _with_index(plan, rng_of(seed, "index"))
     plan = _with_one_node(plan, rng_of(seed, "one node"))
     plan = _with_ladders(_with_scans(plan, rng_of(seed, "scans")), rng_of(seed, "ladder workload"))
     return _with_overload(plan, rng_of(seed, "overload"))
@@ -385,6 +399,18 @@ def _draw_liveness(rng: Random) -> LivenessPlan:
         step=rng.choice(("Lock", "Vote", "Finish", "Finished")),
         idle_seconds=rng.choice((0.01, 1.0, 4.0, 11.0)),
     )
+
+
+def _with_index(plan: Plan, rng: Random) -> Plan:
+    """In most seeds, let nodes have an ordered index: from their start, or after some pages."""
+    if rng.random() >= INDEX_SHARE:
+        return plan
+    index = IndexKnobs(
+        pages_to_start=rng.choice((0, 0, 3, 20)),
+        bytes_per_ms=rng.choice((1, 1, 1_000)),
+        keys_per_slot=rng.choice((1, 2, 100)),
+    )
+    return replace(plan, knobs=plan.knobs._replace(index=index))
 
 
 def _with_one_node(plan: Plan, rng: Random) -> Plan:

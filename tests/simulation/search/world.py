@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation.checkers.cluster_invariants import ClusterInvariants
 from tests.simulation.checkers.linearizability import Checker, invented, written_twice
 from tests.simulation.checkers.liveness import Liveness
+from tests.simulation.checkers.ordered_index import check_ordered_index
 from tests.simulation.faults.chaos import COPIES_MIN, Chaos
 from tests.simulation.faults.commit_steps import Steps
 from tests.simulation.faults.slowness import Slowness
@@ -492,6 +493,8 @@ class World:
         if false:
             raise Violation(f"an eventual read found what nobody wrote: {false[0]}")
         self.invariants.check_told(self.history.events)
+        for machine, _ in self.nodes():
+            check_ordered_index(machine.disk.engine)
 
     def nodes(self) -> list[tuple[Machine, Any]]:
         """Return the running nodes that are part of the cluster."""
