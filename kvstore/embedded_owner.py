@@ -5,4 +5,4 @@ import sys
 from kvstore.embedded.owner import main
 
 if __name__ == "__main__":
-    main(*sys.argv[1:7])
+    main(*sys.argv[1:8])

@@ -229,6 +229,8 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
     insecure = [node.name for node in report.nodes if node.figures and node.figures.insecure]
     if insecure:
         click.echo(f"insecure (open to anyone who can reach the ports): {', '.join(insecure)}")
+    if index := _index_summary(report.nodes):
+        click.echo(f"ordered index: {index}")
     if report.backup_ms:
         click.echo(f"last backup: {human_time(int(1_000 * time.time()) - report.backup_ms)} ago")
     if point := report.backup_point:
@@ -263,6 +265,20 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
                 click.echo(f"    - {step}")
         else:
             click.echo(f"  {problem}")
+
+
+def _index_summary(nodes: Sequence[NodeRow]) -> str:
+    """Describe the ordered indexes of the nodes; empty if no node reports on its index."""
+    names_by_state: dict[str, list[str]] = {}
+    for node in nodes:
+        if (figures := node.figures) and (state := figures.ordered_index):
+            if state in ("building", "waiting"):
+                state += f" ({int(100 * figures.ordered_index_share)}% built)"
+            names_by_state.setdefault(state, []).append(node.name)
+    return "; ".join(
+        state if len(names) == len(nodes) else f"{state} on {', '.join(names)}"
+        for state, names in names_by_state.items()
+    )
 
 
 def _print_nodes(report: ClusterReport, columns: Sequence[str]) -> None:

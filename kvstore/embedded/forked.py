@@ -66,6 +66,8 @@ class PrivateOwner(LocalAddress):
         durability: str,
         disk_reserve_bytes: int | None,
         slot_count: int | None = None,
+        *,
+        ordered_index: bool = True,
     ) -> Self:
         """Start a helper process that opens the embedded store, and wait until it has done so.
 
@@ -93,6 +95,7 @@ class PrivateOwner(LocalAddress):
                     disk_reserve_bytes,
                     theirs.fileno(),
                     slot_count=slot_count,
+                    ordered_index=ordered_index,
                 )
             assert owner.stdout is not None
             with owner:

@@ -93,7 +93,10 @@ class EmbeddedNode:
         durability: str,
         disk_reserve_bytes: int | None = None,
         slot_count: int | None = None,
+        *,
+        ordered_index: bool = True,
     ) -> None:
+        self._ordered_index = ordered_index
         self._disk_reserve_bytes = disk_reserve_bytes
         self.process = os.getpid()
         self.failure = ""
@@ -291,7 +294,7 @@ class EmbeddedNode:
         )
         node = None
         try:
-            node = await Node.start(startup, space=space)
+            node = await Node.start(startup, space=space, ordered_index=self._ordered_index)
             self._running = node
             snapshots = node.snapshots
             self._garbage = GarbageCollection(

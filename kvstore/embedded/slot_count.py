@@ -7,6 +7,7 @@ setting. So the number is compared after the store is open, with the number that
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from copy import copy
 from typing import TYPE_CHECKING
 
 from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT
@@ -35,7 +36,7 @@ def check_slot_count(slot_count: int | None) -> int | None:
 def ask_slot_count(owner: LocalAddress) -> int | None:
     """Ask an owner process for its store's number of slots. Return None if it does not answer."""
     if isinstance(owner, SharedAddress):  # a copy, because closing a client releases its address
-        owner = SharedAddress(owner.path, owner.durability, owner.disk_reserve_bytes)
+        owner = copy(owner)
     core = ClientCore([owner])
     driver = Driver(core, SocketTransport(connect_timeout=CONNECT_S), TIMEOUT_SECONDS_DEFAULT)
     with closing(driver), suppress(Unavailable):

@@ -53,8 +53,11 @@ class EmbeddedTransport:
         durability: str,
         disk_reserve_bytes: int | None = None,
         slot_count: int | None = None,
+        *,
+        ordered_index: bool = True,
     ) -> None:
-        start = partial(EmbeddedNode, path, durability, disk_reserve_bytes, slot_count)
+        settings = (durability, disk_reserve_bytes, slot_count)
+        start = partial(EmbeddedNode, path, *settings, ordered_index=ordered_index)
         self.store = open_or_rebuild(path, start)
         self.thread = self.store.thread
         self.epoch = ConnectionEpoch()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from kvstore.server.settings import OPTIONS
+from kvstore.server.settings import OPTIONS, flags_of
 from scripts.common.earlier_release import CHECKOUT
 from scripts.reference.markdown import code, escape, table
 
@@ -85,8 +85,8 @@ def _variable(setting: str) -> str:
 def _setting(name: str) -> tuple[str, ...]:
     _, form, about = OPTIONS[name]
     meaning, _, default = escape(about).removesuffix("]").partition(" [")
-    flag = f"--{name.replace('_', '-')} {form}".strip()
-    return f"`{name}`", f"`{flag}`", f"`{_variable(name)}`", meaning, default or "off"
+    flags = ", ".join("`" + f"{flag} {form}".strip() + "`" for flag in flags_of(name))
+    return f"`{name}`", flags, f"`{_variable(name)}`", meaning, default or "off"
 
 
 def _variables_in_source() -> set[str]:

@@ -360,3 +360,12 @@ def test_variables_of_container_platforms_are_no_settings() -> None:
     assert load({}, links) == load({}, {})
     with pytest.raises(SetupError, match="KVSTORE_PROT: there is no such setting"):
         load({}, links | {"KVSTORE_PROT": "7401"})
+
+
+def test_a_setting_that_is_on_by_default_can_be_turned_off_and_on_again(toml: Path) -> None:
+    toml.write_text("ordered_index = false\n")
+    assert load({}, {}, None).ordered_index
+    assert not load({}, {}, toml).ordered_index
+    assert not load({}, {"KVSTORE_ORDERED_INDEX": "false"}, None).ordered_index
+    assert not load({"ordered_index": False}, {}, None).ordered_index
+    assert load({"ordered_index": True}, {}, toml).ordered_index

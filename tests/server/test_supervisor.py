@@ -35,6 +35,7 @@ def test_each_process_has_its_own_name_ports_and_share_of_the_budgets(tmp_path):
         cache_bytes="1GiB",
         key_log_bytes="40MiB",
         scrub_bytes_per_s=1,
+        ordered_index="false",
     )
     first, last = (plan.process_settings(machine, number, 4, None) for number in (0, 3))
     assert (first.name, first.data_dir, first.founders) == ("db", tmp_path, machine.founders)
@@ -45,7 +46,7 @@ def test_each_process_has_its_own_name_ports_and_share_of_the_budgets(tmp_path):
         budgets = process.cache_bytes, process.key_log_bytes, process.scrub_bytes_per_s
         assert budgets == (256 * MIB, 10 * MIB, 1)
         flags = serve.make_context("serve", as_flags(process)).params
-        given = {name: value for name, value in flags.items() if value}
+        given = {name: value for name, value in flags.items() if value or name == "ordered_index"}
         assert load_settings(given, {}, None) == process
 
 
