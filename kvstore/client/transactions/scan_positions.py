@@ -27,6 +27,8 @@ class ScanPositions:
     @property
     def with_stamps(self) -> dict[int, bytes]:
         """The stamps, and the positions of the slots that have none."""
+        if not self.stamps:
+            return self.by_slot
         return self.stamps | _unpacked([answer for answer in self._answers if not answer.stamp])
 
     def stamp_slots(self) -> dict[int, int]:
