@@ -14,6 +14,7 @@ from kvstore.cluster.replication.messages import Confirmed, Step
 from kvstore.cluster.replication.steps import CoordinationId, Lock
 from kvstore.cluster.replication.store import STEP_WAIT_US
 from kvstore.node.ports.checks import _check_scan
+from kvstore.storage.ordered_index import IndexState
 from tests.cluster.test_rules_transactions import B, Slots
 from tests.support.cold_store import make_cold
 from tests.support.core_harness import Cluster
@@ -144,13 +145,22 @@ def test_a_page_ends_after_waits_for_the_disk(c):
     assert listed(c, bytes_max=6_000) == (b"ab", [0, 1, 2], True)
 
 
-def test_a_cached_page_ends_after_waits_for_the_disk(c):
+def build_index(c):
+    index = c.nodes[1].store.index()
+    index.start()
+    while index.state is IndexState.BUILDING:
+        index.build(100, 100_000)
+
+
+def test_an_indexed_page_ends_after_waits_for_the_disk(c):
+    build_index(c)
     assert listed(c) == (b"abcdef", [0, 1, 2], False)
     make_cold(c.nodes[1].store, STEP_WAIT_US // 2)
-    assert listed(c) == (b"ab", [0, 1, 2], True)
+    assert listed(c) == (b"abcd", [0, 1, 2], True)
 
 
-def test_r7_r18_the_records_of_a_cached_page_are_checked(c):
+def test_r7_r18_the_records_of_an_indexed_page_are_checked(c):
+    build_index(c)
     c.put(1, b"d", 1, ttl_ms=100)
     c.settle()
     assert listed(c) == (b"abcdef", [0, 1, 2], False)

@@ -20,7 +20,9 @@ import time
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
+import kvstore
 from kvstore.cli.local.local_cluster import HOST, LocalNode
+from kvstore.node.indexer import PAGES_TO_START
 from scripts.common import network_namespaces, secure_cluster
 from scripts.common.cluster import new_cluster
 from scripts.common.load_balancer import load_balancer
@@ -235,6 +237,18 @@ class Arena:
             if lead["learners"] or stands != {(lead["ballot"], lead["committed"])}:
                 return f"slot {number}: {members}"
         return ""
+
+    def index_states(self) -> list[str]:
+        """Return the state of the ordered index of each node that answers."""
+        answers = [fetch(node, "/v1/cluster/node") for node in self.nodes]
+        return [figures["ordered_index"] for figures in answers if figures]
+
+    def start_indexes(self) -> None:
+        """Read sorted pages until each node has started its ordered index."""
+        with kvstore.connect(self.cluster.url) as db:
+            while "unused" in self.index_states():
+                for _ in range(PAGES_TO_START // 4):
+                    db.scan_page("absent", ordered=True)
 
     def scrubs(self) -> dict[str, int]:
         """Return the number of full scrubs of each node that answers."""

@@ -11,6 +11,9 @@ import re
 REPORT = re.compile(r'\] damaged copy |"damaged copy"')
 """The event, in a log of text or of JSON."""
 
+MISSING_ROW = "lacks a key"
+"""In the log of a node whose scrub has found a record without its row in the ordered index."""
+
 
 class DamageReports:
     """The reports of damaged copies in the logs of a directory."""
@@ -34,7 +37,10 @@ class DamageReports:
     def _read(self):
         for log in sorted(self._directory.glob("*.log")):
             for number, line in enumerate(log.read_text(errors="replace").splitlines()):
-                if REPORT.search(line) and (log, number) not in self._seen:
+                lacks_row = MISSING_ROW in line
+                if (lacks_row or REPORT.search(line)) and (log, number) not in self._seen:
                     self._seen.add((log, number))
-                    if not self._is_expected:
+                    if lacks_row:  # no fault explains that
+                        self._unexplained.append(f"{log.stem} has an incomplete index: {line}")
+                    elif not self._is_expected:
                         self._unexplained.append(f"{log.stem} found copies that differ: {line}")
