@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvstore.common.log import get_logger
+from kvstore.storage.disk_backlog import THROTTLE_ABOVE_PERCENT
 from kvstore.storage.disk_space import MIB
 from kvstore.storage.engine import EngineError
 from kvstore.storage.ordered_index import IndexState
@@ -33,8 +34,9 @@ BYTES_PER_MS: Final = 65_536
 PAUSE_FACTOR: Final = 10
 """After waiting for the disk, the work pauses for this multiple of the wait."""
 
-BACKLOG_MAX: Final = 0.25
-"""The value of `Engine.backlog` above which the work pauses, well before any write is delayed."""
+BACKLOG_MAX: Final = THROTTLE_ABOVE_PERCENT / 100
+"""The value of `Engine.backlog` above which the work pauses. A lower one may never be reached,
+because only further writes make the engine flush its write buffers."""
 
 ROOM_BYTES_MIN: Final = 16 * MIB
 """The free space that the build leaves above the reserve, however small the reserve is."""

@@ -82,11 +82,11 @@ def test_the_build_spends_about_a_tenth_of_the_time_on_waits_for_the_disk(c, mon
 
 def test_the_build_pauses_while_compactions_are_behind(c):
     engine = c.machines[0].disk.engine
-    engine.backlog = lambda: 0.3
+    engine.backlog = lambda: 0.6
     start(c)
     c.pass_time(3)
     assert status(c) == ("building", 0)
-    engine.backlog = lambda: 0.2
+    engine.backlog = lambda: 0.5
     run_until(c, "ready")
 
 
