@@ -16,26 +16,40 @@ import click
 from scripts.common.machine import measured_with
 from scripts.common.page import page_option, publish, table, write_markdown
 from scripts.common.runner import dir_option, measuring
+from scripts.size.calls import Figures, rounded
 from scripts.size.cold_disk import measure_cold
-from scripts.size.growth import Figures, measure_embedded, measure_node, rounded
+from scripts.size.growth import measure_embedded, measure_node
+from scripts.size.large import measure_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 SIZES: Final = (100_000, 1_000_000, 10_000_000)
+LARGE_SIZES: Final = (1_000_000, 100_000_000)
 STORES: Final[dict[str, Callable[[Path, int], Figures]]] = {
     "node": measure_node,
     "embedded": measure_embedded,
     "sqlite3": partial(measure_embedded, is_sqlite=True),
+    "large": measure_large,
 }
 PARTS: Final = (*STORES, "cold")
-TABLES: Final = {"node": ("node",), "embedded": ("embedded", "sqlite3")}
+DEFAULT_PARTS: Final = tuple(part for part in PARTS if part != "large")
+TABLES: Final = {"node": ("node",), "embedded": ("embedded", "sqlite3"), "large": ("large",)}
 """The stores in each table of the page."""
 
 
 @click.command()
-@click.option("--part", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS)
-@click.option("--keys", "sizes", type=click.IntRange(1), multiple=True, default=SIZES)
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(PARTS),
+    multiple=True,
+    default=DEFAULT_PARTS,
+    help="By default all but `large`, which takes over an hour.",
+)
+@click.option(
+    "--keys", "sizes", type=click.IntRange(1), multiple=True, help="Measure this size only."
+)
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
@@ -55,7 +69,7 @@ def main(
     """Measure how costs grow with the number of keys, and with a slow disk."""
     for store in filter(parts.__contains__, STORES):
         (out / store).mkdir(parents=True, exist_ok=True)
-        for keys in sizes:
+        for keys in sizes or (LARGE_SIZES if store == "large" else SIZES):
             click.echo(f"{store} with {keys:,} keys ...", err=True)
             with measuring(parent) as directory:
                 result = {"source": measured_with(), "figures": STORES[store](directory, keys)}
@@ -81,7 +95,10 @@ def _table_of(out: Path, stores: tuple[str, ...]) -> str:
     if not results:
         return ""
     columns = [result["figures"] for result in results.values()]
-    lines = [[row, *(rounded(column[row]) for column in columns)] for row in columns[0]]
+    rows = dict.fromkeys(row for column in columns for row in column)
+    lines = [
+        [row, *(rounded(each[row]) if row in each else "" for each in columns)] for row in rows
+    ]
     sources = dict.fromkeys(result["source"] for result in results.values())
     return "\n".join([table(["keys", *results], lines), *sources])
 

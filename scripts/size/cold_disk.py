@@ -16,7 +16,8 @@ import kvstore
 from scripts.common.cluster import new_cluster, running
 from scripts.common.page import table
 from scripts.common.processes import pid_of, wait_for_compactions
-from scripts.size.growth import PAGE_KEYS, TIMEOUT_S, key_of, rounded
+from scripts.size.calls import PAGE_KEYS, key_of, rounded
+from scripts.size.growth import TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
