@@ -34,7 +34,7 @@ from scripts.compare.memcached import Memcached
 from scripts.compare.mongodb import MongoDB
 from scripts.compare.postgres import Postgres
 from scripts.compare.processes import new_folder
-from scripts.compare.ratios import OURS_ONE_SLOT
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.report import page
 from scripts.compare.results import Comparison
@@ -262,7 +262,11 @@ class Run:
         found.samples = [one for one in found.samples if CASES[one.case] not in TABLES[name]]
         with ExitStack() as folders:
             table = Rounds(cases, keys=keys, rounds=rounds, seconds=seconds, errors=errors)
-            found.samples += table.run(self._new_stores(folders), say)
+            stores = self._new_stores(folders)
+            if OURS in self.stores:
+                folder = folders.enter_context(new_folder(self.directory))
+                stores.append(RingKV(folder, indexed=True))
+            found.samples += table.run(stores, say)
 
     def latency(self, keys: int, calls: int, errors: list[str]) -> None:
         """Measure the percentiles of single calls."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 BOOKING_TASKS: Final = 32
 SEATS_PER_FLIGHT: Final = 5
 FLIGHTS: Final = [f"seat:{number:04}:" for number in range(5_000)]
-"""Several times as many as ringkv books in a run, so that most of its scans are first visits."""
+"""Enough that concurrent bookings seldom conflict."""
 SEATS: Final = [f"{flight}{seat}" for flight in FLIGHTS for seat in range(SEATS_PER_FLIGHT)]
 
 

@@ -55,6 +55,12 @@ class Case:
         return self.operation.endswith("-half-peak")
 
     @property
+    def uses_index(self) -> bool:
+        """Whether ringkv would start its ordered index if this case went on for long enough."""
+        has_scans = self.operation.startswith(("sorted-page", "booking", "ycsb-E"))
+        return has_scans and not self.has_tag
+
+    @property
     def needs_wrk(self) -> bool:
         """Whether wrk makes the load."""
         return self.operation.startswith("http-")
@@ -116,6 +122,8 @@ ONE_SLOT_CASES: Final = frozenset(
     if not (case.by_p99 or case.needs_wrk or "one-tag" in case.name or "one-key" in case.name)
 )
 """The cases that ringkv also runs with one slot. Those with one tag or key use one slot anyway."""
+INDEX_CASES: Final = frozenset(name for name, case in CASES.items() if case.uses_index)
+"""The cases that ringkv runs on a cluster of their own, whose ordered index is ready."""
 
 
 @cache

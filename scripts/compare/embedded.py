@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing
+from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import median
@@ -84,6 +85,9 @@ def measures_of(
     name: str, folder: str, seconds: float, stack: ExitStack
 ) -> dict[str, Measure | None]:
     """Open and fill a kind of store; return how to measure each row, if the store has its call."""
+    if name == SHARED:  # an owner still writes to its directory after the client has closed
+        for durability in ("disk", "os"):
+            stack.callback(wait_for_owner_to_end, Path(f"{folder}/{name}-{durability}"))
     synced, unsynced = (
         stack.enter_context(closing(STORES[name](f"{folder}/{name}-{durability}", durability)))
         for durability in ("disk", "os")
@@ -114,6 +118,12 @@ def measures_of(
         assert synced.sorted_page is not None
         assert len(synced.sorted_page(min(next(keys), last_start), PAGE_KEYS)) == PAGE_KEYS
 
+    prepare_pages = cache(synced.prepare_pages)
+
+    def measure_pages() -> float:
+        prepare_pages()
+        return timed(read_page)()
+
     def timed(call: Callable[[], object], durability: str = "disk") -> Measure:
         def clock() -> float:
             return time.process_time() + owner_cpu_seconds(name, f"{folder}/{name}-{durability}")
@@ -129,7 +139,8 @@ def measures_of(
             lambda: synced.put_many(dict.fromkeys(islice(keys, 100), VALUE))
         ),
         "a transaction on two keys": measure_transfers,
-        f"a sorted page of {PAGE_KEYS} keys": timed(read_page) if synced.sorted_page else None,
+        # After all writes to this store, which would otherwise pay for the ordered index.
+        f"a sorted page of {PAGE_KEYS} keys": measure_pages if synced.sorted_page else None,
         "a script that opens, puts and closes": lambda: script_cpu_seconds(name, folder),
     }
 

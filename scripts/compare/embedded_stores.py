@@ -29,6 +29,9 @@ class Embedded:
     """Takes the first key and a limit, and returns keys with their values."""
     close: Callable[[], object]
 
+    def prepare_pages(self) -> None:
+        """Reach the state that the store has after many sorted pages."""
+
 
 class Ringkv(Embedded):
     """`kvstore.open`."""
@@ -41,10 +44,22 @@ class Ringkv(Embedded):
         db = kvstore.open(
             path, durability=durability, timeout=60, shared=shared, slot_count=slot_count
         )
+        self._db = db
+        self._shared_url = f"kv+file://{path}" if shared else None
+        self._has_one_slot = slot_count == 1
         self.get, self.put, self.close = db.get, db.put, db.close
         self.get_many, self.put_many = db.get_many, db.put_many
         self.transact = lambda body: db.transact(lambda tx: body(tx.get, tx.put))
         self.sorted_page = lambda start, limit: [*db.scan(ordered=True, start=start, limit=limit)]
+
+    def prepare_pages(self) -> None:
+        """Let the store build its ordered index. With one slot, it never has one."""
+        from scripts.speed.indexing import make_embedded_index_ready, make_shared_index_ready
+
+        if self._shared_url is not None:
+            make_shared_index_ready(self._db, self._shared_url)
+        elif not self._has_one_slot:
+            make_embedded_index_ready(self._db)
 
 
 class Diskcache(Embedded):

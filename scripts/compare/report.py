@@ -35,6 +35,11 @@ A percentile is shown only if at least ten calls lie beyond it, in each round.
 
 *ringkv* has the default of 256 slots (shards). *ringkv-one-slot* has
 [one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL, MongoDB and etcd.
+
+A node builds its [ordered index](../internals/storage.md#sorted-pages) once it has served many
+sorted pages of many slots. So *ringkv* runs bookings, sorted pages and YCSB E without a tag on a
+second cluster, whose index is ready. All other workloads run without the index, as they do for
+users who do not read such pages. [Ordered reads](ordered.md) compares both states.
 """
 HEADINGS: Final = [
     "workload", "store", "per second", "p50 ms", "p99 ms", "servers' µs", "client's µs",
@@ -48,8 +53,8 @@ how many times better ringkv is.
   serializable in PostgreSQL, snapshot isolation in MongoDB).
 - A *booking* is such a transaction that scans a prefix with five keys, and writes one of them.
   MongoDB also writes a document for the prefix, to be serializable.
-- A *sorted-page* has keys of a prefix in order. Its cost grows with the number of slots that
-  ringkv reads, and with the remaining keys of the prefix in etcd. Every store reads the same
+- A *sorted-page* has keys of a prefix in order. ringkv asks every primary for it, and etcd's
+  cost grows with the remaining keys of the prefix. Every store reads the same
   pages, each of them once and for the first time. That is too brief to measure CPU time.
   MongoDB's two kinds of read share their servers, so one of them reads the pages second.
   In *repeated* and *one-tag*, all stores repeat pages that they have read before.

@@ -15,11 +15,12 @@ from scripts.common.loops import TASKS, at_half_of_peak
 from scripts.common.machine import release
 from scripts.common.secure_cluster import start
 from scripts.compare import bookings, transfers, ycsb
-from scripts.compare.cases import ONE_SLOT_CASES, SORTED_PAGE
+from scripts.compare.cases import CASES, INDEX_CASES, ONE_SLOT_CASES, SORTED_PAGE
 from scripts.compare.imports import run_load, write_import
 from scripts.compare.ratios import OURS, OURS_ONE_SLOT
 from scripts.compare.sorted_pages import pages_phase
 from scripts.compare.store import BULK_PREFIX, Entrant
+from scripts.speed.indexing import NO_INDEX, make_index_ready
 from scripts.speed.phases import PHASES, Target, calling, one_get, one_put, store_all, tasks_incr
 
 if TYPE_CHECKING:
@@ -32,14 +33,23 @@ if TYPE_CHECKING:
 
 
 class RingKV:
-    """A cluster like that of `kvstore up`, with the default slots or only one, and a client."""
+    """A cluster like that of `kvstore up`, with the default slots or only one, and a client.
 
-    def __init__(self, directory: Path, *, one_slot: bool = False) -> None:
-        self.name = OURS_ONE_SLOT if one_slot else OURS
+    The ordered index must not start during a measurement. So it is either disabled, or ready from
+    the start (``indexed``). With the default slots, these two clusters share the cases and a name.
+    """
+
+    def __init__(self, directory: Path, *, one_slot: bool = False, indexed: bool = False) -> None:
+        self._entrant_name = OURS_ONE_SLOT if one_slot else OURS
+        self.name = f"{self._entrant_name}-indexed" if indexed else self._entrant_name
         self.directory = directory
         settings = ["--slot-count", "1"] if one_slot else []
+        if not indexed:
+            settings.append(NO_INDEX)
         self.cluster = new_cluster(directory / "nodes", *settings)
-        self._has_one_slot = one_slot
+        self._is_indexed = indexed
+        of_default_slots = INDEX_CASES if indexed else frozenset(CASES) - INDEX_CASES
+        self._cases = ONE_SLOT_CASES if one_slot else of_default_slots
         self._client: Client | None = None
 
     @property
@@ -55,6 +65,8 @@ class RingKV:
     def start(self) -> None:
         """Start the nodes, and return when every node serves."""
         start(self.cluster, tls=False)
+        if self._is_indexed:
+            make_index_ready(self.cluster)
         self._client = kvstore.connect(self.cluster.url, timeout=CLIENT_TIMEOUT_S)
 
     def stop(self) -> None:
@@ -100,7 +112,7 @@ class RingKV:
         }
         return [
             Entrant(
-                self.name,
+                self._entrant_name,
                 client="kvstore.Client, kvstore.AsyncClient; wrk on node 1",
                 promise="write: fsynced on 2 of 3; read: linearizable",
                 phases={
@@ -108,7 +120,7 @@ class RingKV:
                     SORTED_PAGE: pages_phase(self._scan),
                     **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
-                only_cases=ONE_SLOT_CASES if self._has_one_slot else None,
+                only_cases=self._cases,
                 balances=self._balances,
             )
         ]

@@ -31,17 +31,20 @@ from scripts.common.processes import cpu_us, pid_of
 from scripts.growth.children import run_children, serve_as_child
 from scripts.growth.workloads import (
     CLIENTS_PER_NODE,
-    WORKLOADS,
+    WITH_INDEX,
+    WITHOUT_INDEX,
     Load,
     Plan,
     Sample,
     check_total,
     connect_to_all,
+    starts_index,
     store_keys,
 )
+from scripts.speed.indexing import NO_INDEX, make_index_ready
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from kvstore.cli.local.local_cluster import LocalCluster
     from scripts.growth.workloads import Workload
@@ -112,7 +115,9 @@ def _slow_motion(control: Path, factor: int) -> Iterator[None]:
             os.pwrite(file.fileno(), bytes(8), 0)
 
 
-async def _run_rounds(plan: Plan, started: list[LocalCluster], control: Path) -> list[Sample]:
+async def _run_rounds(
+    plan: Plan, workloads: Sequence[Workload], started: list[LocalCluster], control: Path
+) -> list[Sample]:
     task = asyncio.current_task()
     assert task is not None
     # uvloop would swallow an exit that a signal raises inside a callback.
@@ -123,7 +128,7 @@ async def _run_rounds(plan: Plan, started: list[LocalCluster], control: Path) ->
         gc.freeze()
         with _slow_motion(control, slowdown(plan)):
             for seed in range(plan.rounds):
-                for workload in WORKLOADS:
+                for workload in workloads:
                     click.echo(f"real nodes, round {seed + 1}: {workload.name}", err=True)
                     samples += await asyncio.gather(
                         *(cluster.measure(workload, plan.window_s, seed) for cluster in clusters)
@@ -135,19 +140,31 @@ async def _run_rounds(plan: Plan, started: list[LocalCluster], control: Path) ->
 
 def _measure(plan: Plan) -> list[Sample]:
     control = Path(os.environ["SLOW_MOTION"])
-    exit_on_signals()
     raise_open_files()  # each client connects to each node
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a send does not yield the CPU
+    # The index needs new clusters: a build in slow motion takes too long, and leaving slow motion
+    # makes the nodes' clocks jump.
+    samples = _on_new_clusters(plan, control, with_index=False)
+    return samples + _on_new_clusters(plan, control, with_index=True)
+
+
+def _on_new_clusters(plan: Plan, control: Path, *, with_index: bool) -> list[Sample]:
+    workloads = WITH_INDEX if with_index else WITHOUT_INDEX
+    exit_on_signals()  # again for each run, because a closed event loop resets its handlers
     with ExitStack() as stack:
         started = []
         for size in plan.sizes:
             click.echo(f"starting {size} nodes", err=True)
-            local = new_cluster(control.with_name(str(size)), nodes=size)
+            directory = control.with_name(f"{size}-pages" if with_index else str(size))
+            is_indexed = with_index and starts_index(size)
+            local = new_cluster(directory, *([] if is_indexed else [NO_INDEX]), nodes=size)
             for node in local.nodes:
                 node.variables["SLOW_MOTION_NODE"] = "1"
             started.append(stack.enter_context(running(local)))
+            if is_indexed:
+                make_index_ready(local)
         try:
-            return uvloop.run(_run_rounds(plan, started, control))
+            return uvloop.run(_run_rounds(plan, workloads, started, control))
         except asyncio.CancelledError:
             sys.exit(128 + signal.SIGTERM)
 

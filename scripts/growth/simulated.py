@@ -12,13 +12,17 @@ from typing import TYPE_CHECKING, Final
 import click
 from msgspec.structs import replace
 
+from kvstore.node.indexer import PAGES_TO_START
 from scripts.growth.children import run_children, serve_as_child
 from scripts.growth.workloads import (
     CLIENTS_PER_NODE,
-    WORKLOADS,
+    SLOT_COUNT,
+    WITH_INDEX,
+    WITHOUT_INDEX,
     Load,
     check_total,
     connect_to_all,
+    starts_index,
     store_keys,
 )
 from tests.simulation.runtime.calm_cluster import CalmCluster
@@ -31,7 +35,6 @@ if TYPE_CHECKING:
 
     from scripts.growth.workloads import Plan, Sample, Workload
 
-SLOT_COUNT: Final = 256
 DELAY_S: Final = 0.0001
 WAIT_S_MAX: Final = 60.0
 
@@ -45,11 +48,10 @@ def _measure(plan: Plan) -> list[Sample]:
     (nodes,) = plan.sizes
     quiet()
     cluster = _Cluster(nodes)
-    samples = []
-    for seed in range(plan.rounds):
-        for workload in WORKLOADS:
-            click.echo(f"{nodes} simulated nodes, round {seed + 1}: {workload.name}", err=True)
-            samples.append(cluster.measure(workload, plan.window_s, seed))
+    samples = cluster.run_rounds(WITHOUT_INDEX, plan)
+    if starts_index(nodes):
+        cluster.make_index_ready()
+    samples += cluster.run_rounds(WITH_INDEX, plan)
     cluster.call(check_total(cluster.caller.client))
     return samples
 
@@ -67,6 +69,25 @@ class _Cluster(CalmCluster):
         for machine in self.machines:
             assert isinstance(machine, CpuMachine)
             machine.cpu_share = 1.0
+
+    def make_index_ready(self) -> None:
+        """Count the pages that start the index as served, and wait for its build."""
+        nodes = [machine.node for machine in self.machines if machine.node is not None]
+        for node in nodes:
+            node.engine.index.short_pages = PAGES_TO_START
+        deadline = self.universe.now + WAIT_S_MAX
+        while any(node.indexer.status().state != "ready" for node in nodes):
+            assert self.universe.now < deadline
+            self.pass_time(0.1)
+
+    def run_rounds(self, workloads: Sequence[Workload], plan: Plan) -> list[Sample]:
+        nodes = len(self.machines)
+        samples = []
+        for seed in range(plan.rounds):
+            for workload in workloads:
+                click.echo(f"{nodes} simulated nodes, round {seed + 1}: {workload.name}", err=True)
+                samples.append(self.measure(workload, plan.window_s, seed))
+        return samples
 
     def measure(self, workload: Workload, window_s: float, seed: int) -> Sample:
         universe = self.universe

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from kvstore.cluster.replication.indexed import SLOTS_MIN
 from scripts.common.loops import PhaseFailed
 from scripts.speed.phases import VALUE
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
     from kvstore import AsyncClient, AsyncTransaction
 
+SLOT_COUNT: Final = 256
+"""The default of a cluster."""
 CLIENTS_PER_NODE: Final = 4
 BATCH_KEYS: Final = 100
 PAGE_KEYS: Final = 20
@@ -81,13 +84,20 @@ class Workload:
     callers_per_node: int
 
 
-WORKLOADS: Final = (
+WITHOUT_INDEX: Final = (
     Workload("gets", Caller.get, callers_per_node=64),
-    Workload("sorted pages", Caller.sorted_page, callers_per_node=2),
     Workload("puts", Caller.put, callers_per_node=64),
     Workload("batches of puts", Caller.put_many, callers_per_node=2),
     Workload("transfers", Caller.transfer, callers_per_node=16),
 )
+WITH_INDEX: Final = (Workload("sorted pages", Caller.sorted_page, callers_per_node=2),)
+"""These are measured apart from the others, with a ready ordered index if nodes would start one."""
+WORKLOADS: Final = (*WITHOUT_INDEX, *WITH_INDEX)
+
+
+def starts_index(nodes: int) -> bool:
+    """Whether each node leads enough slots to start its ordered index after many pages."""
+    return SLOT_COUNT // nodes >= SLOTS_MIN
 
 
 class Plan(msgspec.Struct, frozen=True):

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster, running
-from scripts.common.earlier_release import running_from
 from scripts.speed.phases import Target, shuffled_keys, store_all
 
 if TYPE_CHECKING:
@@ -21,17 +20,13 @@ if TYPE_CHECKING:
 
 @contextmanager
 def loaded_cluster(
-    directory: Path, key_count: int, durability: str, console: Console, source: Path | None = None
+    directory: Path, key_count: int, durability: str, console: Console
 ) -> Iterator[tuple[Target, list[int], Status]]:
     """Start a cluster of three nodes and store the keys; stop it at the end.
 
-    ``source`` is the folder of another release for the nodes.
     Yields the target for the phases, the process ids of the nodes, and a status line.
     """
     cluster = new_cluster(directory, "--durability", durability)
-    if source is not None:
-        for node in cluster.nodes:
-            node.prefix = running_from(source)
     with (
         console.status("starting nodes") as status,
         running(cluster),

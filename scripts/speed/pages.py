@@ -1,92 +1,121 @@
-"""The phases with sorted pages, for `scripts.speed.release`.
+"""The phases that depend on the ordered index, for `scripts.speed.side_by_side`.
 
-Nodes of 0.11 cache the keys of the pages that they have served, so a page's cost depends on earlier
-pages. Each phase therefore has keys of its own. A function of `PAGE_PHASES` stores them, and
-returns a function that runs one round. A round has a fixed number of calls, so that both clusters
-hold the same keys, and no first visit is repeated.
+A function of `PAGE_PHASES` prepares a phase, and returns a function that runs one round. Such a
+round has a fixed number of calls, so that all clusters read the same pages and hold as many keys.
+
+A page may be cheaper if it was read before: its blocks are cached, and 0.11 also cached its keys.
+So the pages are divided into groups. One is repeated, and each round has another for first visits.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from dataclasses import replace
 from functools import partial
-from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from scripts.common.figures import timing_of
-from scripts.speed.phases import store_all
+from scripts.common.loops import PhaseFailed
+from scripts.speed.phases import VALUE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
+    from kvstore.client import Client
     from scripts.common.figures import Timing
     from scripts.speed.phases import Target
 
+    Round = Callable[[], Timing]
+
+T = TypeVar("T")
+
 CALLS: Final = 50
-"""Number of pages or batches in a round."""
-PAGE_KEYS: Final = 50
-"""The mean length of a scan in YCSB E."""
+"""Number of batches or prefixes in a round."""
+PAGE_KEYS: Final = 100
 PAGE_DISTANCE: Final = 2 * PAGE_KEYS
 """Keys from the start of one page to the next. Nodes read somewhat beyond the end of a page."""
 BATCH_KEYS: Final = 100
+PREFIX_KEYS: Final = 5
 
 
-def first_pages(target: Target, rounds: int) -> Callable[[], Timing]:
+def first_pages(target: Target, rounds: int) -> Round:
     """Read pages that were never read before. An operation is a page."""
-    starts = _store_pages(target, "first:", rounds * CALLS)
-    return partial(_round, lambda: _read_page(target, starts.pop()))
+    _, *groups = page_groups(target.keys, rounds)
+    return lambda: _timed(partial(_read_page, target.client), groups.pop())
 
 
-def repeated_pages(target: Target, rounds: int) -> Callable[[], Timing]:
+def repeated_pages(target: Target, rounds: int) -> Round:
     """Read pages that were read before. An operation is a page."""
-    starts = _store_pages(target, "repeated:", CALLS)
-    for start in starts:
-        _read_page(target, start)
-    return partial(_round, lambda: _read_page(target, random.choice(starts)))
-
-
-def inserts_into_pages(target: Target, rounds: int) -> Callable[[], Timing]:
-    """Put batches of new keys into a range that was just read. An operation is a key."""
-    prefixes = (f"inserted:{number}:" for number in count())
-
-    def insert(prefix: str) -> None:
-        keys = [prefix + random.randbytes(6).hex() for _ in range(BATCH_KEYS)]
-        target.client.put_many(dict.fromkeys(keys, target.value))
-
-    def run() -> Timing:
-        prefix = next(prefixes)
-        found = [*target.client.scan(prefix, ordered=True)]
-        assert not found
-        return _round(partial(insert, prefix), BATCH_KEYS)
-
+    starts, *_ = page_groups(target.keys, rounds)
+    run = partial(_timed, partial(_read_page, target.client), starts)
+    run()
     return run
 
 
-def _store_pages(target: Target, prefix: str, pages: int) -> list[str]:
-    """Store the keys of this many pages, and return the first key of each, in random order."""
-    keys = [f"{prefix}{number:07}" for number in range(pages * PAGE_DISTANCE)]
-    store_all(replace(target, keys=keys))
-    return random.sample(keys[::PAGE_DISTANCE], pages)
+def short_prefixes(target: Target, rounds: int) -> Round:
+    """Read prefixes with a few keys in order, each for the first time. An operation is a prefix."""
+    prefixes = [f"few:{number:05}:" for number in range(rounds * CALLS)]
+    keys = [f"{prefix}{number}" for prefix in prefixes for number in range(PREFIX_KEYS)]
+    target.client.put_many(dict.fromkeys(keys, target.value))
+    random.shuffle(prefixes)
+
+    def read(prefix: str) -> None:
+        rows = [*target.client.scan(prefix, ordered=True)]
+        assert len(rows) == PREFIX_KEYS
+
+    return lambda: _timed(read, [prefixes.pop() for _ in range(CALLS)])
 
 
-def _read_page(target: Target, start: str) -> None:
-    page = [*target.client.scan(ordered=True, start=start, limit=PAGE_KEYS)]
+def inserts(target: Target, rounds: int) -> Round:
+    """Put batches of new keys. An operation is a key."""
+    return insert_rounds(target.client, rounds, batches=CALLS, batch_keys=BATCH_KEYS)
+
+
+def insert_rounds(client: Client, rounds: int, *, batches: int, batch_keys: int) -> Round:
+    """Prepare rounds that each put this many batches of new, random keys."""
+
+    def new_batch() -> dict[str, bytes]:
+        return {f"new:{random.getrandbits(64):016x}": VALUE for _ in range(batch_keys)}
+
+    prepared = [[new_batch() for _ in range(batches)] for _ in range(rounds)]
+    return lambda: _timed(client.put_many, prepared.pop(), batch_keys)
+
+
+def page_groups(keys: Sequence[str], rounds: int) -> list[list[str]]:
+    """Return the first keys of the pages, in one more group than there are rounds.
+
+    Raises:
+        PhaseFailed: There are fewer pages than groups.
+    """
+    starts = sorted(keys)[: 1 - PAGE_KEYS : PAGE_DISTANCE]
+    groups = rounds + 1
+    if len(starts) < groups:
+        raise PhaseFailed(f"{rounds} rounds of pages need {groups * PAGE_DISTANCE:,} keys or more")
+    return [starts[number::groups] for number in range(groups)]
+
+
+def _read_page(client: Client, start: str) -> None:
+    page = [*client.scan(ordered=True, start=start, limit=PAGE_KEYS)]
     assert len(page) == PAGE_KEYS
 
 
-def _round(call: Callable[[], None], keys_per_call: int = 1) -> Timing:
+def _timed(call: Callable[[T], object], arguments: Sequence[T], keys_per_call: int = 1) -> Timing:
+    """Make one call for each argument."""
     latencies_s = []
-    for _ in range(CALLS):
+    for argument in arguments:
         begun = time.perf_counter()
-        call()
+        call(argument)
         latencies_s.append(time.perf_counter() - begun)
     return timing_of(latencies_s, sum(latencies_s), keys_per_call)
 
 
-PAGE_PHASES: Final[dict[str, Callable[[Target, int], Callable[[], Timing]]]] = {
-    f"page-{PAGE_KEYS}-repeated": repeated_pages,
-    f"page-{PAGE_KEYS}-first-visit": first_pages,
-    f"insert-{BATCH_KEYS}-into-page": inserts_into_pages,
+FIRST_PAGE: Final = f"page-{PAGE_KEYS}-first-visit"
+REPEATED_PAGE: Final = f"page-{PAGE_KEYS}-repeated"
+SHORT_PREFIX: Final = f"sorted-prefix-{PREFIX_KEYS}"
+INSERTS: Final = f"insert-{BATCH_KEYS}"
+PAGE_PHASES: Final[dict[str, Callable[[Target, int], Round]]] = {
+    FIRST_PAGE: first_pages,
+    REPEATED_PAGE: repeated_pages,
+    SHORT_PREFIX: short_prefixes,
+    INSERTS: inserts,
 }

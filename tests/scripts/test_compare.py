@@ -30,6 +30,7 @@ from scripts.compare.redis_import import set_command, slot_of_key, write_import
 from scripts.compare.redis_phases import mset_groups
 from scripts.compare.report import page
 from scripts.compare.results import Comparison
+from scripts.compare.ringkv import RingKV
 from scripts.compare.rounds import Rounds, Sample
 from scripts.compare.sorted_pages import async_pages_phase, pages_phase
 from scripts.compare.store import Entrant
@@ -220,6 +221,20 @@ def test_one_slot_runs_the_cases_of_the_readme_but_none_with_a_tag(tmp_path: Pat
     names = {name for name, case in CASES.items() if entrant.runs(case)}
     assert names >= {*README_ROWS.values(), "ycsb-E-32-tasks", "get_many-100"}
     assert names.isdisjoint({"transfer-one-tag", "ycsb-E-one-tag", "put-64KiB"})
+
+
+def test_only_scans_of_many_slots_run_on_the_cluster_with_the_ordered_index(tmp_path: Path) -> None:
+    [plain], [indexed] = RingKV(tmp_path).entrants, RingKV(tmp_path, indexed=True).entrants
+    assert plain.name == indexed.name == "ringkv"
+    assert all(plain.runs(case) != indexed.runs(case) for case in CASES.values())
+    assert {name for name, case in CASES.items() if indexed.runs(case)} == {
+        "booking",
+        "booking-32-tasks",
+        "sorted-page-100",
+        "sorted-page-100-repeated",
+        "ycsb-E",
+        "ycsb-E-32-tasks",
+    }
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The comparison of CPU time with an earlier release."""
+"""The comparisons with an earlier release."""
 
 import re
 import subprocess
@@ -7,17 +7,51 @@ import sys
 import pytest
 
 from scripts.common.earlier_release import CHECKOUT
+from scripts.common.loops import PhaseFailed
+from scripts.speed.indexing import read_pages_until
+from scripts.speed.ordered import cells
+from scripts.speed.pages import PAGE_DISTANCE, page_groups
+from scripts.speed.phases import shuffled_keys
+from scripts.speed.release_client import Figures
+
+
+def test_first_visits_are_far_from_all_other_pages():
+    groups = page_groups(shuffled_keys(2_000), rounds=4)
+    assert [len(group) for group in groups] == [2] * 5
+    places = sorted(int(start.partition(":")[2]) for group in groups for start in group)
+    assert places == [*range(0, 2_000, PAGE_DISTANCE)]
+    with pytest.raises(PhaseFailed, match="need 2,200 keys"):
+        page_groups(shuffled_keys(2_000), rounds=10)
+
+
+def test_each_set_up_is_compared_with_the_old_release_in_the_same_round():
+    old = [Figures(100, 30, 10), Figures(10, 300, 100)]
+    plain = [Figures(100, 20, 20), Figures(20, 150, 50)]
+    indexed = [Figures(300, 5, 5), Figures(30, 50, 50)]
+    assert cells([old, plain, indexed]) == [
+        "55",
+        "1.50 (1.00 to 2.00)",
+        "3.00 (3.00 to 3.00)",
+        "0.75 (0.50 to 1.00)",
+        "0.25 (0.25 to 0.25)",
+    ]
+
+
+def test_a_disabled_index_fails_a_measurement_that_needs_it():
+    with pytest.raises(PhaseFailed, match="still disabled"):
+        read_pages_until(None, lambda: {"ready", "disabled"}, {"ready"})
 
 
 @pytest.mark.long
 @pytest.mark.longest
+@pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's CPU clocks")
 def test_the_last_release_is_measured_with_its_own_client():
     """The client process fails if it has imported another release than its nodes."""
-    arguments = ["--only", "get", "--only", "page-50-repeated", "--rounds", "2"]
+    arguments = ["--only=page-100-repeated", "--only=get", "--rounds=2", "--keys=1000"]
     output = subprocess.check_output(
         [sys.executable, "-m", "scripts.speed.release", *arguments], cwd=CHECKOUT, text=True
     )
     assert re.findall(r"^\| (\S+) \| \d+\.\d\d ", output, re.MULTILINE) == [
         "get",
-        "page-50-repeated",
+        "page-100-repeated",
     ]

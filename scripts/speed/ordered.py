@@ -1,0 +1,160 @@
+"""Measure what the ordered index gains and costs: `make bench NAME=ordered`.
+
+Three set-ups run side by side (`scripts.speed.side_by_side`): 0.11, which is the last release
+without the index, and this checkout with the index disabled and with a ready one.
+"""
+
+from __future__ import annotations
+
+import random
+from contextlib import ExitStack
+from statistics import median
+from typing import TYPE_CHECKING, Final
+
+import click
+
+import kvstore
+from scripts.build_gets import compile_gets
+from scripts.common.cluster import CLIENT_TIMEOUT_S
+from scripts.common.earlier_release import CHECKOUT, RELEASE_0_11, source_of
+from scripts.common.loops import TASKS
+from scripts.common.page import page_option, publish, table
+from scripts.common.runner import dir_option, measuring
+from scripts.common.secure_cluster import run
+from scripts.compare.bookings import BOOKING_TASKS
+from scripts.speed import pages
+from scripts.speed.indexing import make_embedded_index_ready
+from scripts.speed.phases import VALUE, shuffled_keys
+from scripts.speed.release_client import (
+    EMBEDDED_LOAD,
+    EMBEDDED_PAGE,
+    EMBEDDED_PAGE_KEYS,
+    LOAD_BATCH_KEYS,
+)
+from scripts.speed.side_by_side import Plan, ratio_cell, run_rounds, running_side
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from scripts.speed.release_client import Figures
+
+READS: Final = {
+    pages.FIRST_PAGE: f"pages of {pages.PAGE_KEYS} keys, first visits",
+    pages.REPEATED_PAGE: f"pages of {pages.PAGE_KEYS} keys, repeated",
+    pages.SHORT_PREFIX: f"prefixes with {pages.PREFIX_KEYS} keys",
+    "booking": "transactions with a scan, one caller",
+    f"booking-{BOOKING_TASKS}-tasks": f"transactions with a scan, {BOOKING_TASKS} callers",
+    EMBEDDED_PAGE: f"embedded: pages of {EMBEDDED_PAGE_KEYS} keys",
+}
+WRITES: Final = {
+    "put": "puts, one caller",
+    f"put-{TASKS}-tasks": f"puts, {TASKS} callers",
+    pages.INSERTS: f"new keys in batches of {pages.BATCH_KEYS}",
+    EMBEDDED_LOAD: f"embedded: new keys in batches of {LOAD_BATCH_KEYS:,}",
+}
+"""These get new clusters, because the writes of 0.11 are slower once it has cached pages."""
+TITLES: Final = READS | WRITES
+HEADINGS: Final = [
+    "workload", "0.11, per second", "rate, no index", "rate, index", "CPU time, no index",
+    "CPU time, index",
+]  # fmt: skip
+
+
+@click.command(context_settings={"show_default": True})
+@click.option(
+    "--only",
+    "names",
+    type=click.Choice(list(TITLES)),
+    multiple=True,
+    help="Run only this phase, and leave the page unchanged; repeatable.",
+)
+@click.option("--rounds", type=click.IntRange(1), default=9)
+@click.option(
+    "--seconds", default=0.4, help="Length of a round, unless it has a fixed number of calls."
+)
+@click.option("--keys", type=click.IntRange(1_000, 1_000_000), default=100_000)
+@dir_option
+@page_option
+def main(
+    names: tuple[str, ...],
+    rounds: int,
+    seconds: float,
+    keys: int,
+    parent: Path | None,
+    page: Path | None,
+) -> None:
+    """Compare ordered reads and writes with those of 0.11, with and without the ordered index."""
+    plan = Plan(shuffled_keys(keys), rounds, seconds)
+    settings = f"Median and range of {rounds} rounds, with {keys:,} keys."
+    with measuring(parent) as directory:
+        source = source_of(RELEASE_0_11, directory / "source")
+        compile_gets(source)
+        lines = []
+        for group, phases in (("reads", READS), ("writes", WRITES)):
+            if chosen := [name for name in phases if name in names or not names]:
+                lines += measure(chosen, source, directory / group, plan)
+        text = table(HEADINGS, lines)
+        if not names:
+            text += f"\n{space_table(directory, plan.keys)}"
+    publish(None if names else page, "ordered", text, settings)
+
+
+def measure(phases: Sequence[str], source: Path, directory: Path, plan: Plan) -> list[list[str]]:
+    """Start the three set-ups, and return a line of the table for each phase."""
+    setups = [(source, "old", None), (CHECKOUT, "plain", False), (CHECKOUT, "indexed", True)]
+    lines = []
+    with ExitStack() as stack:
+        sides = [
+            stack.enter_context(running_side(tree, directory / name, plan, ordered_index=index))
+            for tree, name, index in setups
+        ]
+        for phase in phases:
+            lines.append([TITLES[phase], *cells(run_rounds(sides, phase, plan.rounds))])
+            click.echo(" | ".join(lines[-1]), err=True)
+    return lines
+
+
+def cells(sides: Sequence[Sequence[Figures]]) -> list[str]:
+    """Format the rate of the first side, and the rates and CPU times of the others beside it."""
+    old_rates, *rates = ([each.per_second for each in side] for side in sides)
+    old_us, *times_us = (
+        [each.nodes_cpu_us + each.client_cpu_us for each in side] for side in sides
+    )
+    return [
+        f"{median(old_rates):,.0f}",
+        *(ratio_cell(side, old_rates) for side in rates),
+        *(ratio_cell(side, old_us) for side in times_us),
+    ]
+
+
+def space_table(directory: Path, numbered: Sequence[str]) -> str:
+    """Format the index's size for similar keys, which compress well, and for random ones."""
+    kinds = {
+        f"like `{max(numbered)}`": numbered,
+        "32 random hexadecimal digits": [random.randbytes(16).hex() for _ in numbered],
+    }
+    lines = [
+        [kind, f"{index_bytes(directory / f'space-{number}', keys) / len(keys):.0f}"]
+        for number, (kind, keys) in enumerate(kinds.items())
+    ]
+    return table(["keys", "bytes of the index on disk, for each copy of a key"], lines)
+
+
+def index_bytes(path: Path, keys: Sequence[str]) -> int:
+    """Return by how much the index enlarges a compacted store with these keys."""
+
+    def compacted_bytes() -> int:
+        run("compact", "--data-dir", str(path))
+        return sum(file.stat().st_size for file in path.rglob("*.sst"))
+
+    with kvstore.open(path, timeout=CLIENT_TIMEOUT_S) as db:
+        db.put_many(dict.fromkeys(keys, VALUE))
+    before_bytes = compacted_bytes()
+    with kvstore.open(path, timeout=CLIENT_TIMEOUT_S) as db:
+        make_embedded_index_ready(db)
+    return compacted_bytes() - before_bytes
+
+
+if __name__ == "__main__":
+    main()
