@@ -1,8 +1,7 @@
-"""Bugs to plant in the ordered index."""
+"""Bugs to plant in the ordered index. `tests.storage.test_ordered_index` plants more."""
 
 from kvstore.cluster.replication import indexed
 from kvstore.storage.ordered_index import IndexState, OrderedIndex
-from kvstore.storage.tick_store import TickStore
 from tests.simulation.planted.registry import Search, plant
 
 
@@ -64,12 +63,6 @@ def index_is_read_during_its_build(patch):
             index.state = state
 
     patch.setattr(OrderedIndex, "first_keys", bad)
-
-
-@plant(Search.PHANTOMS)
-def index_lacks_buffered_writes(patch):
-    """A page does not see the keys that were written earlier in its tick."""
-    patch.setattr(TickStore, "index", lambda store: store.written_index)
 
 
 @plant(Search.PHANTOMS)

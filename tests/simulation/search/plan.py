@@ -173,6 +173,8 @@ class IndexKnobs(NamedTuple):
     pages_to_start: int
     bytes_per_ms: int
     keys_per_slot: int
+    discard_chance: float
+    """How likely each look is to discard a ready index, so that faults meet a build."""
 
 
 class Knobs(NamedTuple):
@@ -409,6 +411,7 @@ def _with_index(plan: Plan, rng: Random) -> Plan:
         pages_to_start=rng.choice((0, 0, 3, 20)),
         bytes_per_ms=rng.choice((1, 1, 1_000)),
         keys_per_slot=rng.choice((1, 2, 100)),
+        discard_chance=rng.choice((0.0, 0.0, 0.05, 0.5)),
     )
     return replace(plan, knobs=plan.knobs._replace(index=index))
 

@@ -22,6 +22,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
+from kvstore.storage.ordered_index import IndexState
 from tests.simulation.checkers.cluster_invariants import ClusterInvariants
 from tests.simulation.checkers.linearizability import Checker, invented, written_twice
 from tests.simulation.checkers.liveness import Liveness
@@ -128,6 +129,7 @@ class World:
         self._slowness = Slowness(self, plan.speeds) if plan.speeds else None
         self.allowance_s = 0.0
         """Added to the limits on progress in a seed with slow disks or links."""
+        self._index_rng = rng_of(seed, "discarded indexes")
         self._last_look = 0
         self._healed_at = 0.0
         self.serving_seconds = 0.0
@@ -279,12 +281,22 @@ class World:
                 self.chaos.execute(faults.pop()[1])
             if universe.now >= next_look:
                 self._look()
+                self._discard_indexes()
                 next_look = universe.now + LOOK_S
 
     def _look(self) -> None:
         self._care()
         self.invariants.look()
         self.bank.check()
+
+    def _discard_indexes(self) -> None:
+        knobs = self.plan.knobs.index
+        for machine, _ in self.nodes() if knobs else ():
+            engine = machine.disk.engine
+            is_ready = engine.index.state is IndexState.READY
+            if is_ready and self._index_rng.random() < knobs.discard_chance:
+                check_ordered_index(engine)
+                engine.index.discard()
 
     def _demand_liveness(self) -> None:
         """Run the liveness phase, if the plan has one.
