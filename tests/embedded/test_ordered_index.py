@@ -6,12 +6,14 @@ import os
 import pickle
 import shutil
 import sys
+import time
 
 import pytest
 
 import kvstore
 from kvstore.embedded import store as embedded
 from kvstore.node import indexer
+from kvstore.storage import compaction
 from kvstore.storage.rocksdb import RocksEngine
 from tests.support.cluster_processes import command_here
 from tests.support.disks import flip_in_table_of, small_disk
@@ -192,3 +194,17 @@ def test_the_build_waits_for_space_and_a_full_disk_can_delete_the_index(tmp_path
         with opened(path, ordered_index=False, **reserve) as db:
             truth.check(db)
         assert in_index_files(path, truth) == set()
+
+
+@pytest.mark.long
+def test_closing_waits_for_a_large_index_to_be_freed(path, truth, monkeypatch):
+    compact = compaction.Compactor._compact
+
+    def slowly(*arguments, **options):
+        time.sleep(0.5)
+        compact(*arguments, **options)
+
+    monkeypatch.setattr(compaction, "CLOSE_S", 0)
+    monkeypatch.setattr(compaction.Compactor, "_compact", slowly)
+    opened(path, ordered_index=False).close()
+    assert in_index_files(path, truth) == set()
