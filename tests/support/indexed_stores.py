@@ -43,6 +43,8 @@ def indexed_cluster(directory, nodes=3):
     with running(cluster):
         wait_for_state("ready", *cluster.nodes)
         yield cluster
+    for node in cluster.nodes:  # the scrub would otherwise hide a missing row by a new build
+        assert "lacks a key" not in node.log_path.read_text()
 
 
 def wait_for_state(state, *nodes):
