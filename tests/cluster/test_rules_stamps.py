@@ -66,6 +66,15 @@ def test_writes_outside_the_range_or_the_group_are_no_change(c):
     assert merge(c, (0, 1), since=stamp).is_unchanged
 
 
+def test_a_key_of_the_system_slot_is_no_change(c):
+    stamp = merge(c).stamp
+    c.submit(1, c.new(put(SEATS[0], 1), slot=3))
+    c.nodes[1].end_tick()
+    c.settle()
+    assert c.nodes[1].table.slots[3].sequence
+    assert verdict(c, stamp) == "unchanged"
+
+
 def test_a_key_that_came_and_went_is_a_change(c):
     stamp = merge(c).stamp
     c.run(put(SEATS[1], 1))
