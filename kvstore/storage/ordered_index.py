@@ -56,6 +56,9 @@ ROWS_PER_SLOT_MAX: Final = 24
 """A page gives up after reading this many rows for each of its slots, because a seek in each slot
 would have cost no more. Most rows belong to other slots, and one tag there may have millions."""
 
+GAPS_MAX: Final = 4
+"""It also gives up after this many long runs of deleted rows. Each costs as much as 500 rows."""
+
 _TABLE: Final = Table.EXPIRY
 _ROWS_END: Final = prefix_end(INDEX_ROWS)
 _ROW: Final = INDEX_ROWS + b"%b\0\0%b"
@@ -169,7 +172,8 @@ class OrderedIndex:
         prefixes = query.prefixes
         begin = INDEX_ROWS + _escaped(query.low)
         end = INDEX_ROWS + _escaped(query.high)
-        rows = self._engine.keys(_TABLE, begin, end, reverse=query.reverse, is_shared=is_shared)
+        gaps_max = 0 if is_shared else GAPS_MAX
+        rows = self._engine.keys(_TABLE, begin, end, reverse=query.reverse, gaps_max=gaps_max)
         found = []
         with closing(rows):
             for row in islice(rows, ROWS_PER_SLOT_MAX * len(prefixes)):

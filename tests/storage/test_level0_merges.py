@@ -114,3 +114,8 @@ def test_a_store_that_is_open_for_reading_gets_no_merge(engine, tmp_path):
     with closing(RocksEngine(tmp_path, access=OpenMode.READ)) as reader:
         assert seek(reader, SEEKS_TO_PAY) == FILES
         assert reader._failed_write is None
+
+
+def test_a_store_that_has_met_a_bad_block_is_not_merged(engine):
+    engine.translated(Exception("Corruption: block checksum mismatch in 000012.sst"))
+    assert seek(engine, 10 * SEEKS_TO_PAY) == FILES

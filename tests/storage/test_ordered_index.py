@@ -402,6 +402,16 @@ def test_a_page_crosses_many_deleted_keys(tmp_path, reverse):
         assert first_keys(engine, reverse=reverse) == sorted([*kept, keys[1_000]], reverse=reverse)
 
 
+def test_a_page_gives_up_after_a_few_runs_of_deleted_keys(tmp_path):
+    keys = [A + b"%04d" % n for n in range(2_000)]
+    with closing(RocksEngine(tmp_path)) as engine:
+        build(engine)
+        write(engine, keys)
+        write(engine, set(keys) - set(keys[::250]), None)
+        assert first_keys(engine, 3, reverse=True) == keys[::250][:-4:-1]
+        assert first_keys(engine, 8, reverse=True) is None
+
+
 def test_a_read_on_another_thread_does_not_use_an_index_that_is_cleared_meanwhile(engine):
     def keys_after_a_new_build(*arguments, **options):
         engine.index.discard()
