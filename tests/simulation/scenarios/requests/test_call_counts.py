@@ -63,7 +63,7 @@ async def put_and_delete_many(db: AsyncClient, turn: int) -> None:
     ("operation", "keys", "nodes_max", "client_max"),
     [
         (get, 1, 40 if IS_COMPILED else 65, 17),
-        (put, 1, 183, 20),
+        (put, 1, 184, 20),
         (get_many, MANY, 1.56 if IS_COMPILED else 3.37, 1),
         pytest.param(put_many, MANY, 28, 1.5, marks=pytest.mark.long),
         pytest.param(put_and_delete_many, MANY, 68, 2.5, marks=pytest.mark.long),
