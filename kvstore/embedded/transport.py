@@ -24,6 +24,7 @@ from kvstore.embedded.forked import PICKLED
 from kvstore.embedded.lifecycle import EmbeddedNode
 from kvstore.embedded.read_pauses import pauses
 from kvstore.embedded.thread import CallTimedOut, Stopped
+from kvstore.node.routing.write_throttle import describe_backlog
 from kvstore.node.tasks import report_fault
 from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import Request
@@ -112,7 +113,10 @@ class EmbeddedTransport:
         try:
             replies = self._wait_for_replies(sends, deadline)
         except CallTimedOut:
-            replies = [TimedOut("the store did not answer in time") for _ in sends]
+            detail = "the store did not answer in time"
+            if self._node.disk_backlog.throttles_writes:
+                detail += f": {describe_backlog('it')}"
+            replies = [TimedOut(detail) for _ in sends]
         except Stopped:
             replies = [Broken(CLOSED) for _ in sends]
         return [Broken(self.store.failure) for _ in sends] if self.store.failure else replies

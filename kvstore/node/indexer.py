@@ -10,6 +10,7 @@ behind, and after it has waited for the disk.
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvstore.common.log import get_logger
@@ -72,8 +73,8 @@ class Indexer:
         self._now_ms = deps.clock.now_ms
         self._space = space
         self._slot_count = slot_count
-        self._is_enabled = True
-        self._was_started = self._index.state is not IndexState.ABSENT
+        self._pages_needed: float = PAGES_TO_START if self._index.state is IndexState.ABSENT else 0
+        """The short pages that start the index: none if there was one, infinite if disabled."""
         self._paused_until_ms = 0
         self._error = ""
         """Why the last step has failed; empty if it has succeeded."""
@@ -83,14 +84,10 @@ class Indexer:
 
     def disable(self) -> None:
         """Delete the index if there is one, and never start it."""
-        self._is_enabled = False
+        self._pages_needed = inf
         self._index.discard()
         if self._index.state is IndexState.DISCARDED:
             self.step(0)
-
-    @property
-    def _is_wanted(self) -> bool:
-        return self._is_enabled and (self._was_started or self._index.short_pages >= PAGES_TO_START)
 
     @property
     def _has_room(self) -> bool:
@@ -107,7 +104,7 @@ class Indexer:
             case IndexState.READY:
                 return self._index.needs_sweep and self._has_room
             case _:
-                return self._is_wanted and self._has_room
+                return self._index.short_pages >= self._pages_needed and self._has_room
 
     @property
     def has_step(self) -> bool:
@@ -146,7 +143,6 @@ class Indexer:
                 index.clear()
             case IndexState.ABSENT:
                 log.info("building the ordered index")
-                self._was_started = True
                 index.start()
             case IndexState.BUILDING:
                 index.build(ROWS_PER_MS * interval_ms, BYTES_PER_MS * interval_ms)
@@ -164,11 +160,11 @@ class Indexer:
 
     def status(self) -> IndexStatus:
         """Return the state of the index. The share that is built is counted in slots."""
-        if not self._is_enabled:
+        if self._pages_needed == inf:
             return IndexStatus("disabled")
         if self._index.state is IndexState.READY:
             return IndexStatus("ready", 1.0)
-        if not self._is_wanted:
+        if self._index.short_pages < self._pages_needed:
             return IndexStatus("unused")
         slots_done = int.from_bytes(self._index.built_up_to[:2])
         share = slots_done / self._slot_count if self._index.is_maintained else 0.0

@@ -166,6 +166,8 @@ def test_reads_and_small_writes_do_not_wait_behind_a_batch(throttled):
         batch = asyncio.ensure_future(db.put_many(items(10, "{a}"), timeout=50))
         await asyncio.sleep(1)
         await db.put("single", 1, timeout=0.1)
+        await db.put("document", bytes(20_000), timeout=0.1)
+        await db.put("single", 1, timeout=0.1)
         assert await db.get("single", timeout=0.1) == 1
         assert not batch.done()
         throttled.machines[0].node.engine.backlog = lambda: 0
@@ -180,6 +182,17 @@ def test_a_write_above_the_rate_succeeds_while_the_backlog_has_room(throttled, t
     began = throttled.universe.now
     throttled.call(throttled.caller.client.batch(items(10, "{a}"), timeout=timeout_s))
     assert 2 < throttled.universe.now - began < 4
+
+
+def test_status_names_the_backlog_as_advice(throttled):
+    def status():
+        return throttled.machines[0].node.board.status()
+
+    assert status().backlog_percent == 99
+    assert any("backlog of compactions" in line for line in status().advice)
+    assert not status().problems
+    set_backlog(throttled, throttled.machines[0], 0.3)
+    assert not any("backlog" in line for line in status().advice)
 
 
 def test_the_last_resort_names_the_cause(throttled):
