@@ -43,8 +43,8 @@ README_ROWS: Final = {
 REDIS_MSET: Final = "redis MSET/MGET"
 """Redis's fastest batches, which need all keys in one slot."""
 README_FAULTS: Final = {
-    "kill -9": "longest write, `kill -9` (s)",
-    "freeze": "longest write, frozen node (s)",
+    "kill -9": "slowest write when a node is killed (s)",
+    "freeze": "slowest write when a node hangs (s)",
 }
 FAST_FAILOVER: Final = {
     "mongodb": "mongodb, election timeout 1 s",
@@ -103,7 +103,8 @@ def readme_table(comparison: str, faults: str) -> str:
         if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
             tuning.append(f"The failover timeout of {' and '.join(tuned)} is lowered to 1 s.")
     notes = [
-        "The highest rate is bold, and ≈ marks a rate that is within noise of the first column.",
+        "The highest median is bold, and ≈ marks a rate that differs from that of 256 slots only by"
+        " noise.",
         *tuning,
     ]
     if "mongodb" in stores:
