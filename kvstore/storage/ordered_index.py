@@ -19,7 +19,7 @@ These are all the ways in which `Table.RECORDS` changes:
 - A range delete drops a generation of a slot. Its rows stay until `sweep` has removed them.
 - An earlier release writes records without rows. So each batch also stores the number of writes
   that the engine will then have made. If the engine opens with another number, the index is
-  discarded.
+  discarded. That also covers our own writes between `discard` and `clear`.
 - A rebuilt store (rule 21) is a new store, and has no index.
 
 The index is derived data. It is discarded in any doubt, and is never sent to another node or to a
@@ -142,7 +142,7 @@ class OrderedIndex:
         """Complete a batch, to which nothing may be added afterwards.
 
         Args:
-            batch: A batch that is not empty.
+            batch: A batch that adds to the engine's number of writes.
             changes: Its puts and deletes of `Table.RECORDS`, in their order.
             dropped: The generations that it deletes from that table.
         """

@@ -463,6 +463,19 @@ def test_a_write_without_rows_between_two_starts_discards_the_index(tmp_path):
         assert first_keys(engine) == [A + b"b", A + b"c", A + b"d"]
 
 
+def test_a_crash_does_not_bring_back_a_discarded_index(engine, tmp_path):
+    build(engine)
+    engine.index.discard()
+    write(engine, [A + b"a"])
+    engine.close()
+    if isinstance(engine, MemoryEngine):
+        engine.crash()
+        assert engine.index.state is IndexState.DISCARDED
+    else:
+        with closing(RocksEngine(tmp_path)) as reopened:
+            assert reopened.index.state is IndexState.DISCARDED
+
+
 def test_a_failed_write_does_not_advance_the_build(tmp_path):
     with closing(RocksEngine(tmp_path)) as engine:
         write(engine, [A + b"a"])
