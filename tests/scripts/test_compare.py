@@ -113,7 +113,7 @@ def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
     comparison = page(Comparison(MACHINE, samples=samples), [])
     kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)])
     assert "32 callers | **3,000** | 900 |\n" in readme_table(comparison, kills)
-    assert "`kill -9` (s) | 0.25 | - |\n" in readme_table(comparison, kills)
+    assert "is killed (s) | 0.25 | - |\n" in readme_table(comparison, kills)
     assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
 
 
@@ -162,7 +162,7 @@ def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below
     text = summary_of(samples, kills)
     assert "| sorted scans of 100 keys | 10 | **20** |" in text
     assert "MongoDB is much faster if its reads may return old values" in text
-    assert "`kill -9` (s) | - | 2.00 |" in text
+    assert "is killed (s) | - | 2.00 |" in text
     assert "The failover timeout of MongoDB is lowered" in text
 
 
@@ -173,7 +173,7 @@ def test_the_summary_has_the_p99_of_single_puts_and_the_wait_beside_a_frozen_nod
     frozen = faults.page(MACHINE, [], [], [faults.FaultRow("etcd", "freeze", 2, 0, 9, 0)])
     text = readme_table(comparison, frozen)
     assert "| put, p99 (ms) | 2.00 | 3.00 |" in text
-    assert "frozen node (s) | - | 2.00 |" in text
+    assert "a node hangs (s) | - | 2.00 |" in text
 
 
 def test_first_visits_are_far_from_all_pages_that_were_read_before() -> None:
