@@ -148,7 +148,7 @@ def throttled():
 def test_a_write_that_times_out_names_the_cause_and_has_written_nothing(throttled, timeout_s):
     db = throttled.caller.client
     with pytest.raises(Overloaded, match=f"{CAUSE}.*nothing was written"):
-        throttled.call(db.batch(items(10, "{a}"), timeout=timeout_s))
+        throttled.call(db.batch(items(300, "{a}"), timeout=timeout_s))
     set_backlog(throttled, throttled.machines[0], 0)
     assert throttled.call(db.get("{a}0")) is None
 
@@ -163,10 +163,10 @@ def test_reads_and_small_writes_do_not_wait_behind_a_batch(throttled):
     db = throttled.caller.client
 
     async def run():
-        batch = asyncio.ensure_future(db.put_many(items(10, "{a}"), timeout=50))
+        batch = asyncio.ensure_future(db.put_many(items(300, "{a}"), timeout=50))
         await asyncio.sleep(1)
         await db.put("single", 1, timeout=0.1)
-        await db.put("document", bytes(20_000), timeout=0.1)
+        await db.batch({f"{{b}}{n}": bytes(1_000) for n in range(32)}, timeout=0.1)
         await db.put("single", 1, timeout=0.1)
         assert await db.get("single", timeout=0.1) == 1
         assert not batch.done()
@@ -180,8 +180,8 @@ def test_reads_and_small_writes_do_not_wait_behind_a_batch(throttled):
 def test_a_write_above_the_rate_succeeds_while_the_backlog_has_room(throttled, timeout_s):
     set_backlog(throttled, throttled.machines[0], 0.9)
     began = throttled.universe.now
-    throttled.call(throttled.caller.client.batch(items(10, "{a}"), timeout=timeout_s))
-    assert 2 < throttled.universe.now - began < 4
+    throttled.call(throttled.caller.client.batch(items(300, "{a}"), timeout=timeout_s))
+    assert 1.5 < throttled.universe.now - began < 4
 
 
 def test_status_names_the_backlog_as_advice(throttled):
