@@ -165,8 +165,8 @@ def test_reads_and_small_writes_do_not_wait_behind_a_batch(throttled):
     async def run():
         batch = asyncio.ensure_future(db.put_many(items(300, "{a}"), timeout=50))
         await asyncio.sleep(1)
-        await db.put("single", 1, timeout=0.1)
         await db.batch({f"{{b}}{n}": bytes(1_000) for n in range(32)}, timeout=0.1)
+        await db.put("document", bytes(20_000), timeout=0.1)  # the last batch has left a debt
         await db.put("single", 1, timeout=0.1)
         assert await db.get("single", timeout=0.1) == 1
         assert not batch.done()
