@@ -31,8 +31,7 @@ def fill(engine, count):
         batch = engine.batch()
         batch.change(Table.RECORDS, [(key_of(n), b"v") for n in range(first, first + 10_000)])
         engine.write(batch)
-        if first == count // 2:
-            engine._db.flush(True)
+        engine._db.flush(True)  # the next write chooses the options by the size of the files
     engine.compact()
     for thread in engine._compactor._threads:
         thread.join()
