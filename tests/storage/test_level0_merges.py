@@ -89,9 +89,9 @@ def test_a_larger_next_level_takes_more_seeks(engine):
 def test_a_merge_leaves_the_deeper_levels_alone(engine):
     engine._db.compact_range(None, None)
     deepest = list_files(engine._db)
+    engine._db.set_options({"disable_auto_compactions": "true"})
     engine._db.set_options({"max_bytes_for_level_base": str(deepest[0].size_bytes - 1)})
     add_file(engine, b"key 1")
-    engine._db.set_options({"disable_auto_compactions": "true"})
     assert seek(engine, FILES * SEEKS_TO_PAY) == 0
     newer, *older = list_files(engine._db)
     assert (newer.first, newer.last) == (b"key 1", b"key 1")
