@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from math import inf
 
@@ -9,6 +10,8 @@ import pytest
 
 import kvstore
 from kvstore.client.transport import sockets, streams
+from kvstore.client.transport.probes import PROBE_ID
+from kvstore.wire.protocol import Request, RouteQuery
 from tests.support import fake_cluster
 from tests.support.blocking import Blocking
 from tests.support.fake_cluster import FakeCluster
@@ -88,13 +91,56 @@ def test_a_new_client_does_not_wait_for_silent_addresses(
         assert not getattr(connect(f"kv://{','.join(addresses)}"), call)("absent")
 
 
+@pytest.mark.long
+def test_idle_connections_to_a_silent_node_are_probed_only_when_calls_need_them(node, monkeypatch):
+    """With hundreds of clients, probes of all idle connections keep a busy node from serving."""
+    threads = 8
+    serve = fake_cluster._Service.on_frame
+    held = []
+    probes = []
+
+    def count_probes(service, frame):
+        if isinstance(frame, RouteQuery) and frame.id == PROBE_ID:
+            probes.append(frame)
+        serve(service, frame)
+
+    def answer_all_threads_together(service, frame):
+        if not isinstance(frame, Request):
+            count_probes(service, frame)
+            return
+        held.append((service, frame))
+        if len(held) == threads:
+            while held:
+                serve(*held.pop())
+
+    def use_a_connection_for_each_thread():
+        monkeypatch.setattr(fake_cluster._Service, "on_frame", answer_all_threads_together)
+        with ThreadPoolExecutor(threads) as pool:
+            assert list(pool.map(db.get, ["key"] * threads)) == [1] * threads
+        monkeypatch.setattr(fake_cluster._Service, "on_frame", count_probes)
+
+    with kvstore.connect(node.url, timeout=WAIT_S) as db:
+        db.put("key", 1)
+        use_a_connection_for_each_thread()
+        probes.clear()
+        node.faults.append(lambda _: "silent")
+        assert db.get("key") == 1
+        assert not probes
+        use_a_connection_for_each_thread()
+        assert probes
+
+
+def _note_silence_of_another_node(transport):
+    transport._distrust_idle_connections(sockets._Pool([]), since=inf)
+
+
 @pytest.fixture
 def answered_long_ago(node):
     """A blocking transport, and its pool whose connection has an unread answer to a probe."""
     with kvstore.connect(node.url, timeout=WAIT_S) as db:
         db.put("count", 1)
         transport = db._driver.transport
-        transport._probe_idle_connections(since=inf)
+        _note_silence_of_another_node(transport)
         (pool,) = transport._pools.values()
         assert pool.silent[0].readable.poll(1_000 * WAIT_S)
         yield transport, pool
@@ -110,5 +156,5 @@ def test_an_old_answer_does_not_count_after_the_next_silence(node, answered_long
     transport, pool = answered_long_ago
     for service in node._open[0]:
         service.on_frame = lambda _: None
-    transport._probe_idle_connections(since=inf)
+    _note_silence_of_another_node(transport)
     assert not pool.silent[0].drop_late_answers()
