@@ -9,13 +9,16 @@ from math import inf
 import pytest
 
 import kvstore
+from kvstore.client import retry
 from kvstore.client.transport import sockets, streams
-from kvstore.client.transport.probes import PROBE_ID
-from kvstore.wire.protocol import Request, RouteQuery
+from kvstore.client.transport.socket_connection import SocketConnection
+from kvstore.wire.protocol import Request
 from tests.support import fake_cluster
 from tests.support.blocking import Blocking
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import WAIT_S
+
+THREADS = 8
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
@@ -91,47 +94,74 @@ def test_a_new_client_does_not_wait_for_silent_addresses(
         assert not getattr(connect(f"kv://{','.join(addresses)}"), call)("absent")
 
 
-@pytest.mark.long
-def test_idle_connections_to_a_silent_node_are_probed_only_when_calls_need_them(node, monkeypatch):
-    """With hundreds of clients, probes of all idle connections keep a busy node from serving."""
-    threads = 8
+@pytest.fixture
+def with_idle_connections(node, monkeypatch):
+    """A blocking client with `THREADS` idle connections, its pool, and the probes that it sends."""
     serve = fake_cluster._Service.on_frame
+    send_probe = SocketConnection.try_probe
     held = []
-    probes = []
-
-    def count_probes(service, frame):
-        if isinstance(frame, RouteQuery) and frame.id == PROBE_ID:
-            probes.append(frame)
-        serve(service, frame)
+    probed = []
 
     def answer_all_threads_together(service, frame):
         if not isinstance(frame, Request):
-            count_probes(service, frame)
+            serve(service, frame)
             return
         held.append((service, frame))
-        if len(held) == threads:
+        if len(held) == THREADS:
             while held:
                 serve(*held.pop())
 
-    def use_a_connection_for_each_thread():
-        monkeypatch.setattr(fake_cluster._Service, "on_frame", answer_all_threads_together)
-        with ThreadPoolExecutor(threads) as pool:
-            assert list(pool.map(db.get, ["key"] * threads)) == [1] * threads
-        monkeypatch.setattr(fake_cluster._Service, "on_frame", count_probes)
+    def note_probe(connection):
+        probed.append(connection)
+        return send_probe(connection)
 
     with kvstore.connect(node.url, timeout=WAIT_S) as db:
         db.put("key", 1)
-        use_a_connection_for_each_thread()
-        probes.clear()
-        node.faults.append(lambda _: "silent")
-        assert db.get("key") == 1
-        assert not probes
-        use_a_connection_for_each_thread()
-        assert probes
+        with monkeypatch.context() as patch, ThreadPoolExecutor(THREADS) as threads:
+            patch.setattr(retry, "ATTEMPT_S", WAIT_S)
+            patch.setattr(fake_cluster._Service, "on_frame", answer_all_threads_together)
+            assert list(threads.map(db.get, ["key"] * THREADS)) == [1] * THREADS
+        monkeypatch.setattr(SocketConnection, "try_probe", note_probe)
+        (pool,) = db._driver.transport._pools.values()
+        assert len(pool.idle) == THREADS
+        yield db, pool, probed
 
 
-def _note_silence_of_another_node(transport):
-    transport._distrust_idle_connections(sockets._Pool([]), since=inf)
+def _wait_for_answer(connection):
+    while not connection.drop_late_answers():
+        assert connection.readable.poll(1_000 * WAIT_S)
+
+
+def test_a_silence_does_not_make_a_client_probe_all_its_connections(node, with_idle_connections):
+    """With hundreds of clients, those probes would keep a busy node from serving."""
+    db, _, probed = with_idle_connections
+    node.faults.append(lambda _: "silent")
+    assert db.get("key") == 1
+    assert len(probed) == 1
+
+
+def test_one_answer_makes_all_connections_usable_again(node, with_idle_connections):
+    db, pool, probed = with_idle_connections
+    db._driver.transport._distrust_idle_connections(since=inf)
+    assert not pool.idle
+    _wait_for_answer(probed[0])
+    assert db.get("key") == 1
+    assert len(pool.idle) == THREADS
+    assert node.connections == THREADS
+
+
+@pytest.mark.parametrize("closed_by", ["client", "node"])
+def test_unverified_connections_are_closed(node, with_idle_connections, closed_by):
+    db, pool, probed = with_idle_connections
+    connections = list(pool.idle)
+    db._driver.transport._distrust_idle_connections(since=inf)
+    if closed_by == "client":
+        db.close()
+    else:
+        _wait_for_answer(probed[0])
+        node.close_connections(0)
+        db._driver.transport._distrust_idle_connections(since=inf)
+    assert all(connection.sock.fileno() < 0 for connection in connections)
 
 
 @pytest.fixture
@@ -140,7 +170,7 @@ def answered_long_ago(node):
     with kvstore.connect(node.url, timeout=WAIT_S) as db:
         db.put("count", 1)
         transport = db._driver.transport
-        _note_silence_of_another_node(transport)
+        transport._distrust_idle_connections(since=inf)
         (pool,) = transport._pools.values()
         assert pool.silent[0].readable.poll(1_000 * WAIT_S)
         yield transport, pool
@@ -156,5 +186,5 @@ def test_an_old_answer_does_not_count_after_the_next_silence(node, answered_long
     transport, pool = answered_long_ago
     for service in node._open[0]:
         service.on_frame = lambda _: None
-    _note_silence_of_another_node(transport)
+    transport._distrust_idle_connections(since=inf)
     assert not pool.silent[0].drop_late_answers()
