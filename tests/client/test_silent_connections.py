@@ -12,7 +12,7 @@ import kvstore
 from kvstore.client import retry
 from kvstore.client.transport import sockets, streams
 from kvstore.client.transport.socket_connection import SocketConnection
-from kvstore.wire.protocol import Request
+from kvstore.wire.protocol import Hello, Request
 from tests.support import fake_cluster
 from tests.support.blocking import Blocking
 from tests.support.fake_cluster import FakeCluster
@@ -119,6 +119,7 @@ def with_idle_connections(node, monkeypatch):
         db.put("key", 1)
         with monkeypatch.context() as patch, ThreadPoolExecutor(THREADS) as threads:
             patch.setattr(retry, "ATTEMPT_S", WAIT_S)
+            patch.setattr(retry, "ATTEMPT_S_AFTER_REFUSALS_MAX", WAIT_S)
             patch.setattr(fake_cluster._Service, "on_frame", answer_all_threads_together)
             assert list(threads.map(db.get, ["key"] * THREADS)) == [1] * THREADS
         monkeypatch.setattr(SocketConnection, "try_probe", note_probe)
@@ -142,12 +143,31 @@ def test_a_silence_does_not_make_a_client_probe_all_its_connections(node, with_i
 
 def test_one_answer_makes_all_connections_usable_again(node, with_idle_connections):
     db, pool, probed = with_idle_connections
+    longest_idle = pool.idle[0]
     db._driver.transport._distrust_idle_connections(since=inf)
     assert not pool.idle
+    assert probed == [longest_idle]
     _wait_for_answer(probed[0])
     assert db.get("key") == 1
     assert len(pool.idle) == THREADS
     assert node.connections == THREADS
+
+
+def test_a_late_answer_makes_all_connections_usable_again(node, with_idle_connections, monkeypatch):
+    db, pool, _ = with_idle_connections
+    serve = fake_cluster._Service.on_frame
+    held = []
+
+    def pause_until_a_new_connection(service, frame):
+        if not isinstance(frame, Hello):
+            held.append((service, frame))
+        while held and node.connections > THREADS:
+            serve(*held.pop(0))
+
+    monkeypatch.setattr(fake_cluster._Service, "on_frame", pause_until_a_new_connection)
+    assert db.get("key") == 1
+    assert not pool.unverified
+    assert len(pool.idle) + len(pool.silent) == THREADS
 
 
 @pytest.mark.parametrize("closed_by", ["client", "node"])
