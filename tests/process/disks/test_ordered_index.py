@@ -98,9 +98,9 @@ def test_slots_move_and_their_keys_leave_the_index(tmp_path):
         truth.change(db)
         fourth = cluster.add_node(lambda node: setattr(node, "prefix", eager()))
         truth.change(db)
+        wait_for(lambda: held(fourth), "n4 has joined, and has its first slot")
         wait_for(lambda: "on the right nodes" in command(cluster, "rebalance"), "slots have moved")
         wait_for_state("ready", fourth)
-        assert held(fourth) > 0
         deleted = truth.change(db)
         truth.check(db)
 
