@@ -1,7 +1,10 @@
 """Both clients keep a silent connection until another replaces it, and skip silent seeds."""
 
 import asyncio
+import ctypes
 import socket
+import struct
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from math import inf
@@ -133,14 +136,6 @@ def _wait_for_answer(connection):
         assert connection.readable.poll(1_000 * WAIT_S)
 
 
-def test_a_silence_does_not_make_a_client_probe_all_its_connections(node, with_idle_connections):
-    """With hundreds of clients, those probes would keep a busy node from serving."""
-    db, _, probed = with_idle_connections
-    node.faults.append(lambda _: "silent")
-    assert db.get("key") == 1
-    assert len(probed) == 1
-
-
 def test_one_answer_makes_all_connections_usable_again(node, with_idle_connections):
     db, pool, probed = with_idle_connections
     longest_idle = pool.idle[0]
@@ -154,7 +149,8 @@ def test_one_answer_makes_all_connections_usable_again(node, with_idle_connectio
 
 
 def test_a_late_answer_makes_all_connections_usable_again(node, with_idle_connections, monkeypatch):
-    db, pool, _ = with_idle_connections
+    """Probes of all of them, from hundreds of clients, would keep a busy node from serving."""
+    db, pool, probed = with_idle_connections
     serve = fake_cluster._Service.on_frame
     held = []
 
@@ -166,8 +162,42 @@ def test_a_late_answer_makes_all_connections_usable_again(node, with_idle_connec
 
     monkeypatch.setattr(fake_cluster._Service, "on_frame", pause_until_a_new_connection)
     assert db.get("key") == 1
+    assert len(probed) == 1
     assert not pool.unverified
     assert len(pool.idle) + len(pool.silent) == THREADS
+
+
+def _drop_incoming_packets(sock):
+    """Attach a filter that accepts no packet, so that the kernel gets no acknowledgements."""
+    attach_filter = 26
+    return_zero = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+    program = struct.pack("HP", 1, ctypes.addressof(return_zero))
+    sock.setsockopt(socket.SOL_SOCKET, attach_filter, program)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's socket filters")
+def test_an_answer_does_not_count_for_others_if_the_network_has_dropped_some(with_idle_connections):
+    db, pool, _ = with_idle_connections
+    dropped = pool.idle[1:]
+    for connection in dropped:
+        _drop_incoming_packets(connection.sock)
+    assert db.get("key") == 1
+    assert not set(dropped) & {*pool.idle, *pool.unverified}
+
+
+def test_a_late_answer_does_not_count_for_connections_that_a_proxy_has_dropped(
+    node, with_idle_connections
+):
+    db, pool, _ = with_idle_connections
+    dropped = set(pool.idle)
+    for service in node._open[0]:
+        service.on_frame = lambda _: None
+    assert db.get("key") == 1
+    (new,) = pool.idle
+    assert new.try_probe()
+    assert new.readable.poll(1_000 * WAIT_S)
+    assert pool.try_recover(new)
+    assert not dropped & set(pool.idle)
 
 
 @pytest.mark.parametrize("closed_by", ["client", "node"])
