@@ -2,6 +2,7 @@
 
                            blocking            asyncio                 both
     the transport          sockets             streams, in_process
+    unused connections     socket_pool
     one connection         socket_connection   stream_connection       greeting, epochs
     connecting             connecting          dialling                names
     waiting for a node     fifo_semaphore      flow_control, permits   queueing
