@@ -15,6 +15,7 @@ import kvstore
 from kvstore.client import retry
 from kvstore.client.transport import sockets, streams
 from kvstore.client.transport.socket_connection import SocketConnection
+from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import Hello, Request
 from tests.support import fake_cluster
 from tests.support.blocking import Blocking
@@ -178,11 +179,24 @@ def _drop_incoming_packets(sock):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's socket filters")
 def test_an_answer_does_not_count_for_others_if_the_network_has_dropped_some(with_idle_connections):
     db, pool, _ = with_idle_connections
-    dropped = pool.idle[1:]
+    working, *dropped = pool.idle
     for connection in dropped:
         _drop_incoming_packets(connection.sock)
     assert db.get("key") == 1
     assert not set(dropped) & {*pool.idle, *pool.unverified}
+    assert working in pool.idle + pool.silent
+
+
+def test_a_lost_connection_makes_a_client_probe_its_connections_to_every_node():
+    with FakeCluster(3) as cluster, kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+        db.put_many({f"key:{number}": number for number in range(100)})
+        transport = db._driver.transport
+        pools = transport._pools
+        for address, pool in pools.items():
+            ((_, second),) = transport._connect({address: pool}, monotonic() + WAIT_S)
+            pool.idle.append(second)
+        transport._distrust_idle_connections(since=inf, is_lost=True)
+        assert [len(pool.silent) for pool in pools.values()] == [2, 2, 2]
 
 
 def test_a_late_answer_does_not_count_for_connections_that_a_proxy_has_dropped(

@@ -33,9 +33,12 @@ class Pool:
         self.silent: list[SocketConnection] = []
         """Connections that wait for late answers. Each new connection replaces one of them."""
         self.unverified: list[SocketConnection] = []
-        """Connections that were idle when one became silent. If a silent connection of this pool
-        responds, the node was just busy, and all are used again. If a silent connection is closed
-        without an answer, the network may have dropped others too, and each is probed."""
+        """Connections that were idle when one became silent.
+
+        If a silent connection of this pool responds, the node was probably just busy, and all are
+        used again. If a silent connection is closed without an answer, the network may have dropped
+        others too, and each is probed. Until then, calls can lose attempts on dropped connections.
+        """
         self.unfinished: list[Connecting] = []
         """Unfinished connection attempts that earlier requests have started."""
         self.answer_times = AnswerTimes()
