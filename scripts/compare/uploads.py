@@ -1,8 +1,8 @@
-"""Uploads as a share of what the disk can do: `make bench NAME=large`.
+"""Uploads compared with plain file writes: `make bench NAME=large`.
 
-Three nodes on one disk cannot be faster than three synced copies, written one after the other by
-plain file writes. The speed of a disk changes from minute to minute. So each round writes these
-copies and then uploads a file in each way, and the table has the medians of the ratios.
+The baseline writes and syncs three copies at the same time, as three nodes do. The speed of a disk
+changes from minute to minute. So each round writes these copies and then uploads a file in each
+way, and the table has the medians of the ratios.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections import defaultdict
-from concurrent.futures import ProcessPoolExecutor, wait
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
 from functools import partial
 from importlib.util import find_spec
 from multiprocessing import get_context
@@ -38,16 +38,16 @@ SMALL_PAUSE_S: Final = 0.002
 
 
 def write_copies(directory: Path, mib: int) -> float:
-    """Write and sync three files, one after the other; return how long that took."""
+    """Write and sync three files at the same time; return how long that took."""
     paths = [directory / f"copy-{number}" for number in range(COPIES)]
 
-    def write() -> None:
-        for path in paths:
-            with path.open("wb", buffering=0) as file:
-                file.writelines(pieces(mib))
-                os.fsync(file.fileno())
+    def write(path: Path) -> None:
+        with path.open("wb", buffering=0) as file:
+            file.writelines(pieces(mib))
+            os.fsync(file.fileno())
 
-    taken_s = seconds(write)
+    with ThreadPoolExecutor(COPIES) as writers:
+        taken_s = seconds(lambda: list(writers.map(write, paths)))
     for path in paths:
         path.unlink()
     return taken_s
