@@ -36,8 +36,9 @@ class Pool:
         """Connections that were idle when one became silent.
 
         If a silent connection of this pool responds, the node was probably just busy, and all are
-        used again. If a silent connection is closed without an answer, the network may have dropped
-        others too, and each is probed. Until then, calls can lose attempts on dropped connections.
+        used again. If the client closes or replaces a silent connection that has not answered, the
+        network may have dropped others too, and each is probed. Until then, calls can lose
+        attempts on dropped connections.
         """
         self.unfinished: list[Connecting] = []
         """Unfinished connection attempts that earlier requests have started."""
