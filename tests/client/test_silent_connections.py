@@ -176,7 +176,19 @@ def _drop_incoming_packets(sock):
     sock.setsockopt(socket.SOL_SOCKET, attach_filter, program)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's socket filters")
+def _may_drop_packets():
+    """Some Linux kernels let only root attach a filter to a TCP socket."""
+    if sys.platform != "linux":
+        return False
+    with socket.socket() as tried:
+        try:
+            _drop_incoming_packets(tried)
+        except PermissionError:
+            return False
+        return True
+
+
+@pytest.mark.skipif(not _may_drop_packets(), reason="needs Linux's socket filters, and maybe root")
 def test_an_answer_does_not_count_for_others_if_the_network_has_dropped_some(with_idle_connections):
     db, pool, _ = with_idle_connections
     working, *dropped = pool.idle
