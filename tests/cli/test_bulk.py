@@ -116,7 +116,7 @@ class Calls:
 def test_rows_that_expire_at_different_times_are_stored_together() -> None:
     """With one call for each time, an import of sessions would take two hundred times as long."""
     calls = Calls()
-    past = datetime.now(UTC) - timedelta(minutes=1)
+    past = datetime.fromtimestamp(time.time() - 60, UTC)  # by the test's steady clock
     rows = [row(n, f"k{n}", expires_at=past + timedelta(hours=n)) for n in range(100)]
     assert store_rows(cast("Client", calls), rows) == ([], 1, 0)
     assert [len(puts) for puts in calls.puts] == [99], "the first row has expired"
