@@ -1,1 +1,0 @@
-"""Check that programs written for an earlier release work with this checkout."""
