@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvstore.client.address import parse_url
 from kvstore.client.outcomes import shown
 from kvstore.client.scanning.file_listing import read_head
 from kvstore.cluster.records import is_manifest, value_at
@@ -38,7 +37,7 @@ _TYPES: Final = {
 """The first bytes of each type in MessagePack."""
 
 
-def stored_type(client: Client, url: str, key: Key, timeout_s: float) -> str | None:
+def stored_type(client: Client, key: Key, timeout_s: float) -> str | None:
     """Return the type of a key's value in words; None if the key is absent or cannot be read.
 
     Raises:
@@ -51,11 +50,7 @@ def stored_type(client: Client, url: str, key: Key, timeout_s: float) -> str | N
         driver.run(core.ready(driver.deadline(timeout_s)))
     try:
         driver.run(core.ready(driver.deadline(TIMEOUT_SHARE * timeout_s)))
-        # A refused read would be audited. Nodes up to release 0.11 do not say what a token allows.
-        readable = core.table.readable
-        if readable is None:
-            readable = () if parse_url(url).credentials.token else (b"",)
-        if not raw_key.startswith(readable):
+        if not raw_key.startswith(core.table.readable):  # a refused read would be audited
             return None
         head = driver.run(read_head(core, driver.deadline(TIMEOUT_SHARE * timeout_s), key))
     except KVError:  # the write reports its own errors, and may replace a damaged value

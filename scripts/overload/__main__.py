@@ -1,7 +1,7 @@
 """Measure parts of the overload benchmark, save their runs, and write the page from all saved runs.
 
 A closed loop is measured first, because its median sets the rates of the open loops. The other
-cases of a part, and the releases, then alternate. The mixtures always run with an earlier release
+cases of a part, and the releases, then alternate. The mixtures always run with the last release
 too, and the program fails if one of their cells is clearly worse than in that release.
 """
 
@@ -21,14 +21,14 @@ import click
 import msgspec
 
 from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, RELEASES, number_of, source_of
+from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, number_of, source_of
 from scripts.common.loops import PhaseFailed
 from scripts.common.page import page_option
 from scripts.common.runner import measuring
 from scripts.compare import etcd
 from scripts.faults import slow_disk
 from scripts.overload.cases import CPU_SHARE, PARTS, Case
-from scripts.overload.mixtures import baseline_of, clearly_worse
+from scripts.overload.mixtures import clearly_worse
 from scripts.overload.report import THIS, Results, row, table_of, write_page
 from scripts.overload.runs import run_case
 
@@ -173,7 +173,7 @@ def main(
     with measuring() as directory:
         benchmark = Benchmark(results, directory, cpu_share)
         compared = THIS_SOURCE | (_source(LAST_RELEASE, directory) if last_release else {})
-        baseline = _source(baseline_of(RELEASES), directory) if "mixtures" in parts else {}
+        baseline = _source(LAST_RELEASE, directory) if "mixtures" in parts else {}
         sources = {"plot": THIS_SOURCE, "mixtures": compared | baseline}
         for name, cases in parts.items():
             if not redraw:

@@ -1,4 +1,4 @@
-"""Check that no cell in the table of mixtures is clearly worse than in an earlier release.
+"""Check that no cell in the table of mixtures is clearly worse than in the last release.
 
 Runs vary widely. So the check compares the median of this checkout with the worst run of the
 release, and adds a margin.
@@ -9,11 +9,10 @@ from __future__ import annotations
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
-from scripts.common.earlier_release import RELEASE_0_10
 from scripts.overload.light_callers import CALLS_PER_S
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from scripts.overload.cases import Run
 
@@ -21,11 +20,6 @@ FAILED_PERCENT_MARGIN: Final = 5
 P99_FACTOR: Final = 2
 P99_MARGIN_S: Final = 1
 HEAVY_FACTOR: Final = 2
-
-
-def baseline_of(releases: Sequence[str]) -> str:
-    """Return the last release, or 0.10 in place of 0.11, whose quota starves light callers."""
-    return RELEASE_0_10 if releases[-2] == RELEASE_0_10 else releases[-1]
 
 
 def clearly_worse(runs: list[Run], baseline: list[Run]) -> Iterator[str]:

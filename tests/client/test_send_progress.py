@@ -18,6 +18,7 @@ from kvstore.cluster.operations import Put
 from kvstore.system.clock import monotonic
 from kvstore.wire.frames import FrameDecoder, encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, Hello, Request, Response, Welcome
+from kvstore.wire.releases import THIS_RELEASE
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.long
@@ -52,7 +53,8 @@ class Peer:
                     if not isinstance(frame, Hello):
                         sock.sendall(encode_frame(Response(frame.id, [], {})))
                         continue
-                    sock.sendall(encode_frame(Welcome(PROTOCOL_VERSION, "id", "fake", 1, "")))
+                    welcome = Welcome(PROTOCOL_VERSION, "id", "fake", 1, "", release=THIS_RELEASE)
+                    sock.sendall(encode_frame(welcome))
                     if not self.bytes_per_s:
                         self.test_ended.wait()
                         return

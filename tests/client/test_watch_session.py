@@ -66,7 +66,9 @@ class Cluster:
     def routes() -> Routes:
         nodes = [RouteNode(at + 1, f"n{at + 1}", a, "", "", "alive") for at, a in enumerate(NODES)]
         primaries = b"".join(at.to_bytes(2, "big") for at in PRIMARIES)
-        return Routes(0, "c1", "test", 1, SLOTS, nodes, primaries, bytes(20 * SLOTS))
+        return Routes(
+            0, "c1", "test", 1, SLOTS, nodes, primaries, bytes(20 * SLOTS), readable=(b"",)
+        )
 
     def run(self, flow: Any) -> Any:
         """Drive a flow; if nothing arrives, time passes to the deadline."""

@@ -11,13 +11,13 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from scripts.common.earlier_release import CHECKOUT, RELEASE_0_9, RELEASE_0_10
+from scripts.common.earlier_release import CHECKOUT
 from scripts.common.loops import PhaseFailed
 from scripts.overload.cases import CURVES, MIXTURES, PARTS, Case, LightFigures, Run
 from scripts.overload.cpu_limit import CpuLimit
 from scripts.overload.generator import Call, Load, Record, figures_of
 from scripts.overload.light_callers import CALLS_PER_S, light_figures_of
-from scripts.overload.mixtures import baseline_of, clearly_worse
+from scripts.overload.mixtures import clearly_worse
 from scripts.overload.report import TABLES, THIS, row, write_page
 from scripts.overload.runs import check
 
@@ -112,12 +112,6 @@ def test_a_cell_is_clearly_worse_if_its_median_is_far_from_the_worst_earlier_run
     changed = mixture_run(**figures)
     assert [*clearly_worse([changed, good, changed], baseline)] == cells
     assert [*clearly_worse([good, changed, good], baseline)] == []
-
-
-def test_mixtures_are_compared_with_the_last_release_unless_that_is_0_11():
-    releases = [RELEASE_0_9, RELEASE_0_10, "0.11"]
-    assert baseline_of(releases) == RELEASE_0_10
-    assert baseline_of([*releases, "0.12"]) == "0.12"
 
 
 def test_each_case_is_measured_once_and_shown():

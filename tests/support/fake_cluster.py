@@ -37,6 +37,7 @@ from kvstore.wire.protocol import (
     Routes,
     Welcome,
 )
+from kvstore.wire.releases import THIS_RELEASE
 from tests.support.dict_store import DictStore
 from tests.support.waiting import WAIT_S
 
@@ -141,6 +142,7 @@ class FakeCluster(DictStore):
             nodes,
             struct.pack(f">{ROUTE_SLOTS}H", *primaries),
             position * ROUTE_SLOTS,
+            readable=(b"",),
         )
 
     def routes_at(self, node: int, frame_id: int) -> Routes:
@@ -186,7 +188,14 @@ class _Service(asyncio.Protocol):
         cluster = self.cluster
         match frame:
             case Hello():
-                welcome = Welcome(PROTOCOL_VERSION, cluster.cluster_id, "fake", 100 + self.node, "")
+                welcome = Welcome(
+                    PROTOCOL_VERSION,
+                    cluster.cluster_id,
+                    "fake",
+                    100 + self.node,
+                    "",
+                    release=THIS_RELEASE,
+                )
                 self.transport.write(encode_frame(cluster.refuse or welcome))
             case RouteQuery():
                 cluster.route_queries += 1

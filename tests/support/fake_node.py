@@ -181,6 +181,7 @@ class FakeNode(DictStore):
         return Routes(
             *(id, "c1", "test", 3, self.slot_count, [node], primaries, nothing),
             room_bytes=self.room_bytes,
+            readable=(b"",),
         )
 
     def members(self) -> list[MemberStatus]:

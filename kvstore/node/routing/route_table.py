@@ -280,6 +280,7 @@ class RouteTable:
             version=self._version,
             since=since,
             slots=pack_slots(slots),
+            readable=None if since else (b"",),  # the port narrows this to the caller's rights
         )
 
     def _difference(self, since: int) -> Routes:
