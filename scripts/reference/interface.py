@@ -178,12 +178,7 @@ def _class(item: Any, twin: Any) -> Iterator[str]:
     if shows_constructor and (constructor := item.all_members.get("__init__")):
         yield code(constructor_signature(item.name, constructor), "python")
     if twin:
-        awaited = [
-            f"`{name}`" for name in shared if name in members and "async" in members[name].labels
-        ]
-        yield f"The asyncio version of `{twin.name}`." + (
-            f" These methods are coroutines: {', '.join(awaited)}." if awaited else ""
-        )
+        yield " ".join([f"The asyncio version of `{twin.name}`.", *_async_methods(members, shared)])
         if missing := [f"`{name}`" for name in shared if name not in members]:
             yield f"It does not have {', '.join(missing)}."
     if not twin or _text(item) != _text(twin):
@@ -209,6 +204,18 @@ def _class(item: Any, twin: Any) -> Iterator[str]:
         if member.is_function and f"{item.name}.{name}" not in _PAGE_OF:
             yield f"### `{item.name}.{name}`"
             yield from _function(member)
+
+
+def _async_methods(members: dict[str, Any], shared: dict[str, Any]) -> Iterator[str]:
+    """Yield sentences that say which methods of both twins are asynchronous, and in which way."""
+    kinds: dict[str, list[str]] = {"coroutines": [], "async iterators": []}
+    for name in shared:
+        if name in members and "async" in members[name].labels:
+            is_iterator = str(members[name].returns).startswith("AsyncIterator[")
+            kinds["async iterators" if is_iterator else "coroutines"].append(f"`{name}`")
+    for kind, names in kinds.items():
+        if names:
+            yield f"These methods are {kind}: {', '.join(names)}."
 
 
 def _link(class_name: str, method: str) -> str:
