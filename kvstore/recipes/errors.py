@@ -6,7 +6,7 @@ from kvstore.errors import KVError
 
 
 class LeaseLost(KVError):
-    """The lease was not renewed in time: another process may have its key by now."""
+    """A lock, lease, election, semaphore or job was lost: another process may have it by now."""
 
 
 class NotAcquired(KVError):

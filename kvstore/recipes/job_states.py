@@ -45,7 +45,7 @@ class Event(Enum):
     BLOCK_ENDS = auto()
     BLOCK_RAISES = auto()
     BLOCK_INTERRUPTED = auto()
-    """By a cancellation, Ctrl-C or `sys.exit`."""
+    """By a cancellation, Ctrl-C or `sys.exit`; or any end after a reported loss of the job."""
 
 
 class Action(Enum):

@@ -76,10 +76,10 @@ async def test_an_asyncio_lease_and_an_announcement_outlive_failed_tasks(tmp_pat
 @pytest.mark.long
 def test_a_lease_is_renewed_after_a_renewal_has_failed(db, monkeypatch, caplog):
     with recipes.lease(db, "renewed", ttl=3) as lease:
-        fail_once(monkeypatch, lease._hold, "_value")
+        fail_once(monkeypatch, lease._holders.newest, "_value")
         wait_for(lambda: "the renewal of a lease has failed" in caplog.text, "the error is logged")
-        first = lease._hold.first_version
-        wait_for(lambda: lease._hold.version != first, "the lease is renewed")
+        first = lease._holders.newest.first_version
+        wait_for(lambda: lease._holders.newest.version != first, "the lease is renewed")
         assert lease.is_held
 
 
@@ -90,7 +90,7 @@ def test_the_owner_is_told_of_the_loss_if_all_renewals_fail(db, monkeypatch, is_
 
     lost = threading.Event()
     with recipes.lease(db, f"failing:{is_changed}", ttl=0.5, on_lost=lost.set) as lease:
-        monkeypatch.setattr(lease._hold, "_value", fail)
+        monkeypatch.setattr(lease._holders.newest, "_value", fail)
         if is_changed:
             with suppress(Injected):  # not raised if the lease has expired already
                 lease.change("new")

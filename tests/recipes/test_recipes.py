@@ -203,8 +203,12 @@ def test_a_thread_that_lost_the_lock_does_not_release_that_of_another(db):
     lock.acquire()
     db.delete("lock:handed over")
     wait_for(lambda: not lock.is_held, "the loss is noticed")
-    threading.Thread(target=lock.acquire).start()
-    wait_for(lambda: lock.is_held, "another thread has the lock")
+    other = threading.Thread(target=lock.acquire)
+    other.start()
+    other.join()
+    assert not lock.is_held
+    with pytest.raises(recipes.LeaseLost):
+        _ = lock.fence
     lock.release()
     assert lock.is_held
     lock.release()

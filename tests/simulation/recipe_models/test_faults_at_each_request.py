@@ -44,7 +44,7 @@ def test_a_slow_owner_has_a_higher_fence_than_one_that_overtook_it(slow, fast, r
 def test_a_lock_in_a_quiet_slot_is_acquired_with_one_write():
     with running(LockMachine) as machine:
         machine.acquire(0, timeout=None, fault=None)
-        hold = machine.recipes[0]._hold
+        hold = machine.recipes[0]._holders.newest
         assert hold.version == hold.first_version
 
 
