@@ -36,9 +36,7 @@ keys before, and now the store refuses them. They lie in a table of their own, s
 the removal of expired keys never meet them.
 
 **The manifest's mark** is the format byte of its record (`records.MANIFEST_FORMAT`). Users choose
-only the bytes after it, so no user's value can be taken for a manifest, whichever release stored
-it. A client of an older release refuses the record because of that byte, instead of returning the
-manifest as the value.
+only the bytes after it, so no user's value can be taken for a manifest.
 """
 
 from __future__ import annotations

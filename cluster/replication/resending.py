@@ -6,8 +6,7 @@ queue longer. But the messages of a slot arrive in order. So a primary numbers i
 that number. If the echo covers the last page, the replica has refused that page, or the link has
 dropped it. Otherwise the request was made before the page could arrive, and is ignored.
 
-Releases up to 0.9 echo nothing, so only `SEND_AGAIN_MS` limits their requests. Safety depends on
-none of this: messages that arrive out of order only cause a duplicate.
+Safety depends on none of this: messages that arrive out of order only cause a duplicate.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A timer that waits for fsyncs must allow for their present duration, or on slow 
 abandon the same work for ever. Most of these fsyncs happen on other nodes, so each node reports its
 time to all peers. The time is rounded, so that a report seldom changes, and never for a fast disk.
 
-Reports may be late, and releases up to 0.9 send none. Safety does not depend on them.
+Reports may be late. Safety does not depend on them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class SpeedReport(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         sync_ms: The time of its last or running fsync, from `rounded_sync_ms`.
         congested: The peers to which its link is congested.
-        backlog_percent: Its `DiskBacklog.percent`. Releases up to 0.11 neither send nor read it.
+        backlog_percent: Its `DiskBacklog.percent`.
     """
 
     sync_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_MS_MAX)] = 0

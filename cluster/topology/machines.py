@@ -1,8 +1,8 @@
 """The machine of a node is the host of its advertised address.
 
-So the topology needs no field for it, and earlier releases read the same document. Names are not
-resolved: nodes that advertise one machine under different names count as different machines, and so
-do containers with addresses of their own. Only zones can tell placement about those.
+So the topology needs no field for it. Names are not resolved: nodes that advertise one machine
+under different names count as different machines, and so do containers with addresses of their own.
+Only zones can tell placement about those.
 """
 
 from __future__ import annotations

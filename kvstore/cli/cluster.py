@@ -357,7 +357,7 @@ def _status_row(node: NodeRow) -> dict[str, object]:
             "keys": f"{'' if figures.keys_exact else '~'}{figures.keys_estimate}",
             "disk": human_bytes(figures.disk_bytes),
             "memory": human_bytes(figures.memory_bytes),
-            "fsync": f"{figures.sync_ms:.1f}ms",
+            "fsync": f"{figures.sync_ms_recent:.1f}ms",
             "uptime": human_time(figures.uptime_ms),
             "in_flight": figures.requests_in_flight,
             "reads": figures.reads_total,

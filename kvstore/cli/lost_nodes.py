@@ -125,9 +125,8 @@ class Survivors:
             )
         if silent := [node.name for node in self.nodes if node.id not in found]:
             raise Unavailable(
-                f"no answer from {join_names(silent)}. Every remaining node must answer and run "
-                "this release, because it may have the newest copy. Start it, or name it if it "
-                "is lost too"
+                f"no answer from {join_names(silent)}. Every remaining node must answer, because "
+                "it may have the newest copy. Start it, or name it if it is lost too"
             )
         if any(survivor.epoch != self.routes.epoch for survivor in found.values()):
             raise Unavailable("the nodes do not all know the newest topology yet; try again")

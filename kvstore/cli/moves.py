@@ -146,9 +146,7 @@ async def _finished(asked: Sequence[RouteNode | NodeRow], epoch: int, timeout: f
     return {
         node.name
         for node in report.nodes
-        if node.figures is not None
-        and not node.figures.slots_moving
-        and epoch == (report.epoch if node.placed_epoch is None else node.placed_epoch)
+        if node.figures is not None and not node.figures.slots_moving and node.placed_epoch == epoch
     }
 
 

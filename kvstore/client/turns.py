@@ -6,8 +6,6 @@ caller's deadline, the turn expires within a second (`node.routing.update_turns`
 
 The read and the release share an operation id, whose client id belongs to this turn alone. So a
 late release never ends the turn of another task or thread of the same client.
-
-Nodes up to release 0.10 ignore that id, and end the key's current turn if the condition holds.
 """
 
 from __future__ import annotations

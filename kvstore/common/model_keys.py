@@ -1,9 +1,8 @@
 """The key layout of models, shared by the registry and by the access control of nodes.
 
 The record of a model and its parts have its name in their keys. The lists and leases of a revision
-have only the revision's id there, and programs of earlier releases look for them nowhere else. So
-the id ends with a digest of the model's name, its *owner*. It begins with random digits, which name
-the folders of copies.
+have only the revision's id there. So the id ends with a digest of the model's name, its *owner*. It
+begins with random digits, which name the folders of copies.
 """
 
 from __future__ import annotations

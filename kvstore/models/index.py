@@ -92,7 +92,7 @@ class Index(msgspec.Struct, kw_only=True):
     """The last revision number at the time when the whole model was last deleted."""
     api_changes: dict[str, int] = {}
     """For an alias, or "" for the current revision: the revision that may answer other endpoints
-    than its predecessor. Releases up to 0.6 drop this field when they change the index."""
+    than its predecessor."""
 
     def may_change_api(self, number: int, alias: str) -> bool:
         """Whether a rollback, or a promotion with ``allow_api_change``, chose this revision."""

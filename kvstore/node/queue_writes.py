@@ -2,8 +2,8 @@
 
 A backlog of jobs can fill the disks, and a worker cannot delete a job without first marking it as
 taken. So full nodes accept these writes (`replication.space`). They are recognised by their keys,
-which `kvstore.recipes.aio.job` and `kvstore.recipes.aio.line` define, because workers of earlier
-releases send nothing else that tells them apart.
+which `kvstore.recipes.aio.job` and `kvstore.recipes.aio.line` define, because workers send
+nothing else that tells them apart.
 
 None of them adds a job. A *mark* is small and expires: a job's lease or pause, its number of
 attempts, or an idle worker's place in the line. A *dead letter* replaces a job that exists.

@@ -6,7 +6,7 @@ random digits and ends with a hash of the name (`kvstore.common.model_keys`). So
 the prefix of a model's parts also covers that model's file lists and leases.
 
 Nodes apply these rules, and not the registry, because the registry runs in the caller's process.
-The keys cannot be renamed to fit a prefix: programs of earlier releases look for them nowhere else.
+The keys cannot be renamed to fit a prefix, because stored revisions have these keys.
 """
 
 from __future__ import annotations

@@ -40,8 +40,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
         write: The key prefixes that the token can write. An ordinary token with no prefixes in
             either list can still read the cluster's status and metrics.
         expires: The expiry as Unix time in seconds, by the nodes' clocks; 0 for no expiry.
-        backup: Whether the token can read snapshots, for backups. Nodes of earlier releases ignore
-            this field.
+        backup: Whether the token can read snapshots, for backups.
     """
 
     id: str

@@ -17,7 +17,7 @@ These are all the ways in which `Table.RECORDS` changes:
   to the same batch, so a crash keeps both or neither. That begins before `build` reads the first
   record, and `build` writes its rows before any other write can follow its read.
 - A range delete drops a generation of a slot. Its rows stay until `sweep` has removed them.
-- An earlier release writes records without rows. So each batch also stores the number of writes
+- Releases up to 0.11 wrote records without rows. So each batch also stores the number of writes
   that the engine will then have made. If the engine opens with another number, the index is
   discarded. That also covers our own writes between `discard` and `clear`.
 - A rebuilt store (rule 21) is a new store, and has no index.

@@ -78,9 +78,7 @@ CHECK: Final = """
 shift
 need_program
 serve() { "${program[@]}" serve "$@" 2>&1 </dev/null; }
-if refusal=$(serve --check --name "$name" --data-dir "$PWD/$name" "$@"); then exit; fi
-# Releases up to 0.6 have no --check. They refuse a wrong setting when they start.
-case $(serve --help) in *--check*) echo "$refusal" ;; esac
+refusal=$(serve --check --name "$name" --data-dir "$PWD/$name" "$@") || echo "$refusal"
 """
 
 

@@ -56,7 +56,7 @@ def test_a_healthy_cluster_is_ok(admin: FakeAdmin, tmp_path: Path) -> None:
 def test_each_problem_of_the_report_is_a_check(admin: FakeAdmin, tmp_path: Path) -> None:
     admin.kill(0)
     admin.kill(2)
-    admin.nodes[1].changes = {"sync_ms_mean": 32.0}
+    admin.nodes[1].changes = {"sync_ms_mean": 32.0, "sync_ms_recent": 32.0}
     status, checks = examine(admin.url, tmp_path)
     assert status == 1
     assert states(checks) == {"dead-nodes": "bad", "slow-disks": "warn", "n2 reachable": "ok"}

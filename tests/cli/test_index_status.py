@@ -17,7 +17,7 @@ from kvstore.cli.cluster import _index_summary
     ],
 )
 def test_nodes_are_named_unless_all_have_one_state(states, line):
-    """A node of an earlier release has an empty state, and one that is down has no figures."""
+    """A starting node has an empty state, and one that is down has no figures."""
     nodes = [
         SimpleNamespace(
             name=f"n{number}",

@@ -134,11 +134,6 @@ def test_a_table_that_cannot_be_read_is_refused_with_advice(dump, options, advic
         read(dump, "id", table="users", **options)
 
 
-def test_a_load_resumes_only_for_the_same_table():
-    assert Options(table="a").for_checkpoint() != Options(table="b").for_checkpoint()
-    assert len(Options(comment="#").for_checkpoint()) == 9, "as 0.9 saved it"
-
-
 def encoded_dump(declared, codec, key):
     return f"{HEAD}SET client_encoding = '{declared}';\n{copy('t (id)', key)}".encode(codec)
 

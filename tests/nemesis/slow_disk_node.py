@@ -3,7 +3,7 @@
 Usage: ``python -P slow_disk_node.py DELAYS PLANT python -m kvstore ARGUMENTS``.
 
 DELAYS is a file that `Delays.save` can change while the process runs. PLANT is a name in `PLANTS`,
-or a dash. This file also runs with release 0.10, so it imports no other test module.
+or a dash. This file also runs with the last release, so it imports no other test module.
 """
 
 import mmap

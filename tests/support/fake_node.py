@@ -230,6 +230,7 @@ class FakeNode(DictStore):
             writes_total=self.sequence,
             syncs_total=2,
             sync_ms_mean=1.5,
+            sync_ms_recent=1.5,
             problems=[],
         )
 

@@ -4,7 +4,6 @@ import pytest
 
 LISTED = {
     "`make test-redis-jobs` runs this",
-    "release 0.4 cannot pickle these objects",
 }
 
 

@@ -3,8 +3,7 @@
 Some points also have a *base*: a backup of format 2, whose metadata names the point. The name of a
 delta says all that is needed to choose a point, so a listing is enough to plan a restore.
 
-The *marker* identifies such a folder. Earlier releases take it for the metadata of the newest
-backup, and refuse its format before they write or delete anything.
+The *marker* identifies such a folder.
 """
 
 from __future__ import annotations

@@ -171,8 +171,5 @@ class PieceWriter:
         self._write(self._name, msgspec.msgpack.encode((self._name, self._pieces)))
         return [self._name, *(piece.name for piece in self._pieces)]
 
-    def close(self) -> None:
-        """Do nothing: the files of an unfinished slot are kept for the next attempt to reuse."""
-
     def _write(self, name: str, content: bytes) -> None:
         self._folder.write(name, [compress(content)])

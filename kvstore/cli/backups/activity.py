@@ -52,7 +52,7 @@ class _Figures(msgspec.Struct):
 
 
 class _NodeReport(msgspec.Struct):
-    """The part of a node's report that is needed here. Nodes of all releases send it."""
+    """The part of a node's report that is needed here."""
 
     figures: _Figures
 

@@ -24,9 +24,6 @@ layout references. Three rules make that safe with concurrent publishers, even i
 A sweep deletes nothing while a revision lacks its file list or layout, as during a restore. Garbage
 collection of one model never deletes a revision of another model, whatever the index says
 (`kvstore.common.model_keys`).
-
-Earlier releases delete the keys that begin with ``model-files:{ID}``, so they never delete a part,
-and they drop unknown fields of the index, which is why the index does not list parts.
 """
 
 from __future__ import annotations

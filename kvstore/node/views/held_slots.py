@@ -47,7 +47,7 @@ class HeldSlots(msgspec.Struct, frozen=True):
         short: How many of the served slots have fewer reachable copies than they should.
         waiting: The slots for which the node knows no serving primary.
         damaged: The slots with a copy known to be damaged, by the name of that copy's node.
-        held: All slots of which the node has a copy, as a bitmap; None from older releases.
+        held: All slots of which the node has a copy, as a bitmap.
         stalled: The slots that have long been without a primary (`views.unserved`), as a bitmap.
         sizes: The sizes of some of the stalled slots: those being copied, and the largest.
     """
@@ -56,7 +56,7 @@ class HeldSlots(msgspec.Struct, frozen=True):
     short: int = 0
     waiting: list[WaitingSlots] = []
     damaged: dict[str, list[int]] = {}
-    held: bytes | None = None
+    held: bytes = b""
     stalled: bytes = b""
     sizes: list[SlotSize] = []
 

@@ -6,8 +6,7 @@ stored before the batch, in *overflow* records, and the notification refers to t
 subscribers reads them before it handles the next notification, which keeps the order of messages.
 Overflow records expire, so a failed batch or a dead gateway leaves nothing to clean up.
 
-Gateways up to release 0.5 expect exactly three fields, and only compare the first with their own
-id. So the reference is part of the first field, and the second still has the messages that fit.
+The reference is part of the first of the three fields, and the second has the messages that fit.
 """
 
 from __future__ import annotations

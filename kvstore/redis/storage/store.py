@@ -80,8 +80,7 @@ class Store:
         """Ask for the records of keys that share a slot, as they were at one moment.
 
         Returns:
-            All records, and how many of the first ones are from one moment. That is only one if a
-            node of release 0.10 or earlier has served or forwarded the request.
+            All records, and how many of the first ones are from one moment.
 
         Raises:
             KVError: a key could not be read.

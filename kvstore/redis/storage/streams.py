@@ -61,7 +61,7 @@ class Stream(Hash):
     def state(self) -> State:
         """The stream's metadata: last id, highest deleted id, and count of entries ever added.
 
-        Earlier releases of the gateway add entries without updating the stored metadata. So if the
+        Earlier releases added entries without updating the stored metadata. So if the
         newest entry is after the stored last id, the last id and the count are corrected.
         """
         packed = tree.find(self, self.roots[METADATA], _STATE)[1]

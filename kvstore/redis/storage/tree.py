@@ -14,9 +14,8 @@ A page is reused for later entries, and dropped when it is empty. Pages are not 
 later inserts fill the gaps that deletes have left.
 
 An inner node has a *separator* for each child: the first key in the child's subtree. A separator is
-truncated only if that key is longer than a page. Earlier releases, which may change the same tree,
-rely on complete keys and cannot store such long keys. A split leaves at least two children in each
-inner node, however long their separators are, so the depth is logarithmic in the number of entries.
+truncated only if that key is longer than a page. A split leaves at least two children in each inner
+node, however long their separators are, so the depth is logarithmic in the number of entries.
 """
 
 from __future__ import annotations

@@ -154,8 +154,8 @@ class Limiter:
         if not allowance.allowed:
             raise _over_limit(what, allowance.wait)
         if self.state is StoreState.FORBIDDEN:
-            # Up to release 0.5, a gateway whose token may not use `rate:` applied no limits. An
-            # estimate must not make it refuse requests whose real usage is within the limit.
+            # If the gateway's token may not use `rate:`, an estimate must not make it refuse
+            # requests whose real usage is within the limit.
             return
         left = allowance.left
         if self.state is StoreState.AVAILABLE:  # otherwise the allowance includes unwritten tokens

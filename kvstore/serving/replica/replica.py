@@ -455,7 +455,7 @@ class Replica:
         async with self._reporting:
             while True:
                 try:
-                    # The probe comes first: without one, a revision counts as served by 0.6.
+                    # The probe comes first: without one, a revision counts for every alias.
                     await self._trials.record_probe(engine.revision, alias, engine.probe)
                     await self._trials.accept(engine.revision)
                     return

@@ -1,4 +1,4 @@
-"""Runs contended transactions across slots, with release 0.6 or later. No call may fail.
+"""Runs contended transactions across slots. No call may fail.
 
 Several of these programs use the same keys. Like `steady_program`, each answers a line on stdin
 when it has finished another round, and ends with stdin. The argument is a name for its own keys.

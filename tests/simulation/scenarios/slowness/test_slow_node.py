@@ -47,7 +47,7 @@ def test_the_others_take_the_slots_of_a_slow_disk_in_one_election(nodes, sync_s)
     assert rounds(cluster) == expected
     (named,) = healthy[0].node.board.status().slow_nodes
     assert (named.name, named.cause) == (slow.host, "disk")
-    assert slow.node.board.status().sync_ms >= 1_000 * min(sync_s, 15)
+    assert slow.node.board.status().sync_ms_recent >= 1_000 * min(sync_s, 15)
 
 
 def test_the_others_take_the_slots_of_a_node_behind_a_congested_link():

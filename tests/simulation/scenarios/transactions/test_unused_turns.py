@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from kvstore.client.turns import Turn
-from kvstore.cluster.operations import Atomic, Check, Conflict, Get
+from kvstore.cluster.operations import Atomic, Get
 from kvstore.node.routing.update_turns import TURN_MS_MAX
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.scenarios.slowness.test_slow_disks import happens_within, set_sync_time
@@ -49,7 +49,7 @@ def ask_for_turn(cluster, timeout=30):
 
 
 def send(cluster, op):
-    """Send an operation under the client's own id, as release 0.10 does for turns."""
+    """Send an operation under the client's own id, instead of the id of a turn."""
     core = cluster.caller.client._core
     return start(cluster, core.execute_one(op, KEY, core.now() + 30))
 
@@ -135,15 +135,6 @@ def test_neither_a_late_release_nor_a_condition_ends_the_turn_of_another_caller(
     start(cluster, late.release())
     send(cluster, condition)
     assert not happens_within(cluster, 4 * SYNC_S, following.done)
-
-
-def test_a_client_of_release_0_10_ends_its_turn_with_a_condition(cluster):
-    send(cluster, Get(KEY, turn_ms=TURN_MS_MAX))
-    _, following = ask_for_turn(cluster)
-    condition = send(cluster, Atomic([Check(KEY, b"*")]))
-    assert following.done()
-    assert happens_within(cluster, 1, condition.done)
-    assert not isinstance(condition.result(), Conflict), "the condition is still evaluated"
 
 
 def test_callers_that_send_no_release_use_up_only_one_allowance(cluster):
