@@ -172,26 +172,6 @@ async def test_a_relay_ends_once_the_client_reaches_the_primary_again(tmp_path: 
 
 
 @pytest.mark.long
-async def test_a_client_with_a_choice_asks_for_no_relay_of_0_8(tmp_path: Path, monkeypatch) -> None:
-    """Such a relay can stop silently, whereas the client's retries are logged."""
-    asked = []
-    subscribe = watch_relay.WatchRelay.subscribe
-
-    def noted(relay, client, watch):
-        asked.append(watch)
-        return subscribe(relay, client, watch)
-
-    monkeypatch.setattr(watch_relay.WatchRelay, "subscribe", noted)
-    async with (
-        running_cluster(tmp_path, "", "", "") as cluster,
-        cut_off_from(cluster, {cluster.sites[2].address}) as db,
-        db.watch("k"),
-    ):
-        assert asked
-        assert not any(watch.relay for watch in asked)
-
-
-@pytest.mark.long
 async def test_the_end_of_a_relay_costs_a_lagging_reader_no_values(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         unreachable = {cluster.sites[2].address}

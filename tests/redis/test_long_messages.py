@@ -66,7 +66,7 @@ async def test_a_message_beyond_the_limit_is_refused(db, monkeypatch):
         await db.publish("news", "abcd")
 
 
-async def test_an_earlier_release_finds_the_short_messages_and_the_overflow_expires(gateways, db):
+async def test_the_record_has_the_short_messages_and_the_overflow_expires(gateways, db):
     await db.pipeline().publish("news", LONG).publish("news", "short").rpush("jobs", 1).execute()
     client = gateways.servers[0].gateway.stores[0].client
     _, found, filled = await client.get(tag_of(0) + NOTIFICATION)

@@ -16,6 +16,7 @@ from kvstore.node.membership.founding import greet
 from kvstore.security.node_security import NodeSecurity
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, RouteQuery, Welcome
+from kvstore.wire.releases import THIS_RELEASE
 from tests.support.cluster_harness import running_cluster
 from tests.support.waiting import WAIT_S, until
 
@@ -90,7 +91,8 @@ async def test_watches_and_backups_of_a_node_do_not_use_the_other_cluster(tmp_pa
             assert "cluster" in reply.detail
 
 
-def test_a_client_keeps_to_its_cluster_at_a_starting_node_of_0_8():
+def test_a_client_keeps_to_its_cluster_at_a_starting_node():
     greeting = Greeting("ours")
-    assert greeting.feed(encode_frame(Welcome(PROTOCOL_VERSION, "", "", 0, ""))) is None
+    welcome = Welcome(PROTOCOL_VERSION, "", "", 0, "", release=THIS_RELEASE)
+    assert greeting.feed(encode_frame(welcome)) is None
     assert greeting.cluster_id == "ours"

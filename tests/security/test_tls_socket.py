@@ -18,6 +18,7 @@ from kvstore.security.certificates import create_authority, create_node_certific
 from kvstore.security.tls import Credentials
 from kvstore.wire.frames import FrameDecoder, encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, Response, RouteQuery, Welcome
+from kvstore.wire.releases import THIS_RELEASE
 from tests.support.waiting import WAIT_S
 
 
@@ -41,7 +42,8 @@ def test_an_answer_in_the_last_record_of_a_large_one_is_found(tmp_path):
         with context.wrap_socket(accepted, server_side=True) as connection:
             decoder = FrameDecoder(expect_magic=True)
             receive(connection, decoder, 1)
-            connection.sendall(encode_frame(Welcome(PROTOCOL_VERSION, "", "", 1, "n1")))
+            welcome = Welcome(PROTOCOL_VERSION, "", "", 1, "n1", release=THIS_RELEASE)
+            connection.sendall(encode_frame(welcome))
             receive(connection, decoder, 2)
             connection.sendall(encode_frame(large) + encode_frame(small))
             connection.recv(1)  # until the client closes

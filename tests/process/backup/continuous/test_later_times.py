@@ -7,10 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from kvstore.backup import nodes
 from kvstore.cli.backups import activity
 from kvstore.errors import Unavailable
-from kvstore.wire.protocol import PointStored
 from tests.support.cluster_processes import command_here
 from tests.support.points import taking_rounds
 from tests.support.waiting import WAIT_S, wait_for
@@ -107,20 +105,6 @@ def test_a_late_round_is_waited_for(rounds, node_db, run, monkeypatch):
     monkeypatch.setattr(activity, "LATE_ROUND_WAIT_S", WAIT_S)
     node_db.put("later", 3)
     assert "the backup was" not in run(f"restore --at {time_after_interval()}")
-
-
-def test_rounds_of_release_0_8_do_not_name_their_folder(node_url, node_db, place, run, monkeypatch):
-    node_db.put("a", 1)
-    monkeypatch.setattr(activity, "LATE_ROUND_WAIT_S", 0)
-    monkeypatch.setattr(nodes, "PointStored", lambda *fields: PointStored(*fields[:2]))
-    with taking_rounds(node_url, place) as rounds:
-        rounds.writer._every_s = EVERY_S
-        rounds.take()
-        idle = time_after_interval()
-        rounds.take()
-    node_db.put("later", 3)
-    assert UNSURE in run(f"restore --at {idle}")
-    assert "use --at 1" in run(f"restore --at {time_after_interval()}", status=2)
 
 
 def test_a_restore_warns_if_no_node_answers(rounds, run, monkeypatch):

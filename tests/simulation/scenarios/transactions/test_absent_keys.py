@@ -6,9 +6,7 @@ import pytest
 
 from kvstore.client.exchange import Pause
 from kvstore.client.transactions import read_set
-from kvstore.cluster.operations import Scan
 from kvstore.cluster.replication.validation import Validator
-from kvstore.node.ports import checks
 from tests.simulation.runtime.held_steps import TransactingCluster
 
 pytestmark = pytest.mark.long
@@ -58,16 +56,11 @@ def test_a_loop_over_absent_keys_writes_nothing_and_takes_linear_time(monkeypatc
     assert len(validated) < 150
 
 
-@pytest.mark.parametrize("logs", ["decide", "leave doubt", "are refused"])
+@pytest.mark.parametrize("logs", ["decide", "leave doubt"])
 def test_only_a_write_to_a_key_that_was_read_repeats_the_function(monkeypatch, logs):
-    def as_in_0_6(op, slot_count):
-        return check(Scan(op.slot, op.prefix, op.after, op.limit, op.values), slot_count)
-
-    c, check = TwoClients(monkeypatch), checks._check_scan
+    c = TwoClients(monkeypatch)
     if logs == "leave doubt":
         monkeypatch.setattr(Validator, "_advance", lambda *_: None)
-    if logs == "are refused":
-        monkeypatch.setattr(checks, "_check_scan", as_in_0_6)
 
     async def beside_other_writes(tx):
         for n in range(4):

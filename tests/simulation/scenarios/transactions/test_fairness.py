@@ -55,7 +55,7 @@ def test_a_client_that_always_wins_lets_a_slow_one_through():
 @pytest.mark.parametrize("tag", ["{one}", ""])
 @pytest.mark.parametrize("has_logs", [True, False])
 def test_a_uniqueness_check_beside_a_contended_counter_adds_no_runs(tag, has_logs, monkeypatch):
-    if not has_logs:  # a batch of conditions validates, as with older nodes
+    if not has_logs:  # a batch of conditions validates instead
         monkeypatch.setattr(read_set, "validate_absent", lambda *_: iter(()))
     cluster = CalmCluster(slot_count=8)
     counter = f"{tag}users"
