@@ -1,12 +1,14 @@
 """Short runs of the models, with a fault at each request of one call in turn."""
 
+import asyncio
 from contextlib import contextmanager
 
 import pytest
 
+from kvstore.recipes import LeaseLost
 from tests.simulation.recipe_models.locks import LockMachine, SemaphoreMachine
 from tests.simulation.recipe_models.queues import QueueMachine
-from tests.simulation.recipe_models.workers import Fault
+from tests.simulation.recipe_models.workers import TTL_S, Fault
 
 
 @contextmanager
@@ -39,6 +41,28 @@ def test_a_slow_owner_has_a_higher_fence_than_one_that_overtook_it(slow, fast, r
         machine.release(fast, fault=None)
         machine.finish_calls()
         assert machine.recipes[slow].fence > earlier
+
+
+@pytest.mark.parametrize(("outage_s", "end"), [(TTL_S / 4, "held"), (1.2 * TTL_S, "lost")])
+@pytest.mark.parametrize("kind", [LockMachine, SemaphoreMachine])
+def test_a_block_raises_only_after_an_outage_that_outlasts_its_hold(kind, outage_s, end):
+    ends = []
+
+    async def block():
+        try:
+            async with machine.recipes[0]:
+                await asyncio.sleep(2 * TTL_S)
+        except LeaseLost:
+            ends.append("lost")
+        else:
+            ends.append("held")
+
+    with running(kind) as machine:
+        machine.start(0, block)
+        assert machine.recipes[0].is_held
+        machine.pass_time(outage_s, cut_off=0)
+        machine.finish_calls()
+    assert ends == [end]
 
 
 def test_a_lock_in_a_quiet_slot_is_acquired_with_one_write():

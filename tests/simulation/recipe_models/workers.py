@@ -99,11 +99,11 @@ class Worker:
             self.is_busy = False
 
     async def exchange(self, sends, deadline):
-        if not all(isinstance(send.frame, Request) for send in sends):
+        if not any(isinstance(send.frame, Request) for send in sends):
             return await self._transport.exchange(sends, deadline)
         fault = self._fault[0] if self._fault and self._fault[1] == self._requests else None
         self._requests += 1
-        self.written |= {op.key for send in sends for op in send.frame.ops if type(op) is Put}
+        self.written |= {op.key for op in _operations(sends) if type(op) is Put}
         if fault is Fault.CANCELLED:
             self.task.cancel()
         if fault in (Fault.CANCELLED, Fault.DELAYED):
@@ -126,15 +126,25 @@ class Worker:
         return await self._send(sends, deadline)
 
     async def _send(self, sends, deadline):
-        keys = [getattr(op, "key", b"") for send in sends for op in send.frame.ops]
+        keys = [getattr(op, "key", b"") for op in _operations(sends)]
         if self.forbidden_prefix and any(key.startswith(self.forbidden_prefix) for key in keys):
             return _refusals(sends, Code.FORBIDDEN)
         return await self._transport.exchange(sends, deadline)
 
 
+def _operations(sends):
+    """A retry is sent together with a query for routes, which has no operations."""
+    return [op for send in sends if isinstance(send.frame, Request) for op in send.frame.ops]
+
+
 def _refusals(sends, code):
     refusal = Failed(code, "refused")
-    return [Response(send.frame.id, [refusal] * len(send.frame.ops), {}) for send in sends]
+    return [
+        Response(send.frame.id, [refusal] * len(send.frame.ops), {})
+        if isinstance(send.frame, Request)
+        else NotSent("no route")
+        for send in sends
+    ]
 
 
 class WorkersMachine(RuleBasedStateMachine):
