@@ -103,6 +103,8 @@ class DictStore:
         keys = [key for key in keys if self._live(key) is not None]
         some = keys[: min(op.keys_max, self.page_keys_max)]
         records = [self.records[key] for key in some] if op.values else []
+        if op.sizes:
+            records = [(len(key) + len(self.records[key])).to_bytes(8) for key in some]
         return Page(some, records, len(keys) > len(some))
 
     def _holds(self, op: Put | Delete | Touch) -> bool:
