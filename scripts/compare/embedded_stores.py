@@ -45,7 +45,7 @@ class Ringkv(Embedded):
             path, durability=durability, timeout=60, shared=shared, slot_count=slot_count
         )
         self._db = db
-        self._shared_url = f"kv+file://{path}" if shared else None
+        self._shared_url = f"kv+file://{path}?durability={durability}" if shared else None
         self._has_one_slot = slot_count == 1
         self.get, self.put, self.close = db.get, db.put, db.close
         self.get_many, self.put_many = db.get_many, db.put_many

@@ -129,7 +129,7 @@ def test_counts_and_names_equal_the_differences_between_opened_points(tmp_path, 
 @pytest.mark.long
 def test_counts_of_a_real_backup_with_large_values_and_a_restart(tmp_path):
     place = tmp_path / "points"
-    url = f"kv+file://{tmp_path / 'store'}"
+    url = f"kv+file://{tmp_path / 'store'}?durability=os"
     with kvstore.open(tmp_path / "store", shared=True, durability="os", timeout=WAIT_S) as db:
         db.put_many({f"p:{n}": n for n in range(20)} | {"p:large": bytes(1_100_000)})
         with taking_rounds(url, place) as rounds:

@@ -165,6 +165,13 @@ def test_nobody_gets_less_durability_than_asked_for(folder):
         fast.put("a", 1)
         with pytest.raises(kvstore.SetupError, match='is open with durability="os"'):
             shared(folder)
+        with (
+            kvstore.connect(address_of(folder)) as default,
+            pytest.raises(kvstore.Unavailable, match=r"add .*\?durability=os"),
+        ):
+            default.put("a", 2, timeout=1)  # it waits, because the owner may be about to exit
+        with kvstore.connect(f"{address_of(folder)}&durability=os") as informed:
+            assert informed.get("a") == 1
     with shared(folder) as safe, shared(folder, durability="os") as fast:
         assert safe.get("a") == 1
         kill_owner(folder)
@@ -256,7 +263,7 @@ def test_commands_work_beside_a_program(folder):
     def command(*words):
         return subprocess.run(
             [sys.executable, "-m", "kvstore", *words],
-            env={**os.environ, "KVSTORE_URL": address_of(folder)},
+            env={**os.environ, "KVSTORE_URL": f"{address_of(folder)}&durability=os"},
             capture_output=True,
             text=True,
             check=True,
@@ -555,7 +562,8 @@ async def test_only_new_calls_reach_a_store_that_replaces_the_old_one(folder, tm
         end_owner(folder)
         shutil.rmtree(folder)
         shutil.copytree(tmp_path / "next", folder)
-        assert dict(db.scan("key:")) == {"key:new": 1}
+        with tx.outside():
+            assert dict(db.scan("key:")) == {"key:new": 1}
         tx.put("absent", 1)
 
     with shared(folder) as db, Lock(db, "lock", ttl=10 * WAIT_S) as lock:
