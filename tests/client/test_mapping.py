@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from kvstore.client.sync import Client, connect
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
+from kvstore.errors import BadRequest
 from tests.support.fake_cluster import FakeCluster
 
 if TYPE_CHECKING:
@@ -43,6 +46,30 @@ def test_a_mapping_behaves_like_a_dict(db: Client) -> None:
     cities.clear()
     assert not list(cities)
     assert db.get("other") == 1
+
+
+def test_update_takes_what_a_dict_takes(db: Client) -> None:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.row_factory = sqlite3.Row
+        row = connection.execute("select 'US' as country, 'CA' as state").fetchone()
+    address = db.mapping("address:")
+    address.update(row, state="NY")
+    address.update([("city", "Troy")])
+    assert dict(address.items()) == {"country": "US", "state": "NY", "city": "Troy"}
+
+
+@pytest.mark.parametrize("key", [1, b"1", None], ids=repr)
+def test_a_key_that_is_not_text_is_absent_and_cannot_be_written(db: Client, key: Any) -> None:
+    numbers = db.mapping("n:")
+    numbers["1"] = 1
+    assert (key in numbers, numbers.get(key, 0), numbers.pop(key, 0)) == (False, 0, 0)
+    for call in numbers.__getitem__, numbers.__delitem__, numbers.pop:
+        with pytest.raises(KeyError, match="keys of a mapping are text"):
+            call(key)
+    for write in numbers.__setitem__, numbers.setdefault, lambda *p: numbers.update([("2", 2), p]):
+        with pytest.raises(BadRequest, match="keys of a mapping are text"):
+            write(key, 2)
+    assert dict(numbers.items()) == {"1": 1}
 
 
 def test_the_items_of_a_mapping_are_one_scan(db: Client) -> None:
