@@ -1,10 +1,9 @@
-"""Transactions and other writes inside the function of a transaction."""
+"""Transactions and other calls inside the function of a transaction."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
-from functools import partial
 
 import pytest
 
@@ -43,13 +42,11 @@ async def async_fee(tx):
     tx.put("{u}money", money - 1)
 
 
-def test_an_inner_transaction_on_a_read_key_is_committed_once_with_the_outer_one(db):
+def test_a_joined_transaction_is_committed_once_with_the_outer_one(db):
     results, rival_writes = [], [50]
 
     def order(tx):
-        tx.get("{u}money")
-        results.append((db.transact(fee), db.transact(fee), tx.get("{u}money")))
-        assert db.transact(lambda inner: inner.get("{u}money")) == results[-1][-1]
+        results.append((db.transact(fee, tx=tx), db.transact(fee, tx=tx), tx.get("{u}money")))
         if rival_writes:
             assert Context().run(db.get, "{u}money") == 100
             Context().run(db.put, "{u}money", rival_writes.pop())
@@ -58,68 +55,112 @@ def test_an_inner_transaction_on_a_read_key_is_committed_once_with_the_outer_one
     assert (results, db.get("{u}money")) == ([(99, 98, 98), (49, 48, 48)], 48)
 
 
-def test_each_function_that_joins_implicitly_gets_one_warning(db, caplog):
-    def charge(tx):
-        fee(tx)
-
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_an_inner_transaction_without_tx_is_refused_before_it_runs(db, is_joined):
     def order(tx):
-        tx.get("{u}money")
-        db.transact(charge)
-        assert ".charge (" in caplog.messages[0]
-        db.transact(partial(charge))
-        db.transact(lambda inner: fee(inner) + 1)
-        db.transact(lambda inner: fee(inner) + 2)
+        tx.put("{u}order", 1)
+        db.transact(pytest.fail)
 
-    db.transact(order)
-    db.transact(order)
-    assert len(caplog.messages) == 3
-    assert all(__file__ in message and "pass tx=" in message for message in caplog.messages)
+    with pytest.raises(BadRequest, match=r"db\.transact\(function, tx=tx\).*with tx\.outside"):
+        db.transact((lambda tx: db.transact(order, tx=tx)) if is_joined else order)
+    assert dict(db.scan("{u}")) == {"{u}money": 100}
 
 
-def test_explicit_joins_and_separate_commits_get_no_warning(db, caplog):
-    def charge(tx):
-        fee(tx)
+CALLS = {
+    "get": lambda db: db.get("{u}money"),
+    "eventual get": lambda db: db.get("{u}money", consistency="eventual"),
+    "get_entry": lambda db: db.get_entry("{u}money"),
+    "get_many": lambda db: db.get_many(["{u}money"]),
+    "scan_page": lambda db: db.scan_page("{u}"),
+    "scan_level": lambda db: db.scan_level("{u}"),
+    "count": lambda db: db.count("{u}"),
+    "put": lambda db: db.put("{u}new", 1),
+    "large put": lambda db: db.put("{u}new", bytes(2**20 + 1)),
+    "open": lambda db: db.open("{u}new", "wb"),
+    "put_many": lambda db: db.put_many({"{u}new": 1}),
+    "batch": lambda db: db.batch({"{u}new": 1}),
+    "incr": lambda db: db.incr("{u}money"),
+    "update": lambda db: db.update("{u}money", lambda money: money + 1),
+    "touch": lambda db: db.touch("{u}money", 60),
+    "delete": lambda db: db.delete("{u}money"),
+    "delete_many": lambda db: db.delete_many(["{u}money"]),
+    "delete_prefix": lambda db: db.delete_prefix("{u}"),
+    "watch": lambda db: db.watch("{u}"),
+}
 
-    db.transact(lambda tx: (tx.get("{u}money"), db.transact(charge, tx=tx)))
-    db.transact(lambda _: db.transact(charge))
-    assert (db.get("{u}money"), caplog.messages) == (98, [])
+
+def test_each_call_of_the_client_is_refused(db):
+    before = list(db.scan_entries("{u}"))
+    for call in *CALLS.values(), lambda db: list(db.scan()), lambda db: db.mapping()["{u}money"]:
+        with pytest.raises(BadRequest, match=r"`with tx\.outside\(\):`"):
+            db.transact(lambda tx, call=call: call(db))
+    assert list(db.scan_entries("{u}")) == before
 
 
-def test_joining_does_not_repeat_a_run_that_saw_the_right_values(db):
-    runs = []
-    db.transact(lambda tx: (tx.get("{u}money"), db.transact(lambda tx: runs.append(fee(tx)))))
-    assert (runs, db.get("{u}money")) == ([99], 99)
+@pytest.mark.parametrize("in_task", [False, True])
+async def test_each_call_of_the_asyncio_client_is_refused(adb, in_task):
+    async def make(call):
+        await call(adb)
+
+    before = await adb.get_entry("{u}money")
+    for call in *CALLS.values(), lambda db: anext(db.scan()), lambda db: db.transact(async_fee):
+        with pytest.raises(BadRequest, match=r"`with tx\.outside\(\):`"):
+            await adb.transact(
+                lambda tx, call=call: asyncio.create_task(make(call)) if in_task else make(call)
+            )
+    assert [pair async for pair in adb.scan_entries("{u}")] == [("{u}money", before)]
 
 
-def test_other_inner_transactions_commit_by_themselves_unless_they_get_tx(db):
+def test_calls_outside_see_no_buffered_write_and_are_not_rolled_back(db):
     def fail(tx):
-        tx.get("{u}money")
-        db.transact(fee)
-        db.transact(lambda inner: inner.put("{u}alone", 1))
-        db.transact(lambda inner: inner.put("{other}alone", 1))
-        db.transact(lambda inner: inner.put("{u}joined", 1), tx=tx)
-        assert tx.get("{u}joined") == 1
-        raise KeyError
+        db.transact(fee, tx=tx)
+        with tx.outside():
+            db.put("{u}seen", db.get("{u}money"))
+            db.transact(lambda inner: inner.put("{u}alone", inner.get("{u}money")))
+            db.transact(lambda inner: inner.put("{u}joined", 1), tx=tx)
+            tx.put("{u}own", 1)
+        db.put("{u}late", 1)
 
-    with pytest.raises(KeyError):
+    with pytest.raises(BadRequest, match="has called the client"):
         db.transact(fail)
-    assert dict(db.scan("{u}")) == {"{u}alone": 1, "{u}money": 100}
-    assert db.get("{other}alone") == 1
+    assert dict(db.scan("{u}")) == {"{u}alone": 100, "{u}money": 100, "{u}seen": 100}
 
 
-@pytest.mark.parametrize("passes_tx", [False, True])
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_a_function_that_starts_outside_is_inside_its_own_transaction(db, is_joined):
+    def order(tx):
+        with tx.outside():
+            db.transact(lambda _: db.incr("{u}money"), tx=tx if is_joined else None)
+
+    with pytest.raises(BadRequest, match="has called the client"):
+        db.transact(order)
+    assert db.get("{u}money") == 100
+
+
+def test_outside_leaves_only_the_transactions_of_its_own_client(db):
+    def copy(tx):
+        with tx.outside():
+            other.get("a")
+            db.get("{u}money")
+
+    with kvstore.open(":memory:") as other:
+        with pytest.raises(BadRequest, match="has called the client"):
+            db.transact(lambda _: other.transact(copy))
+        other.transact(copy)
+
+
 @pytest.mark.parametrize("error", [KeyError, KeyboardInterrupt])
-def test_a_joined_function_that_raises_leaves_no_writes(db, passes_tx, error):
+def test_a_joined_function_that_raises_leaves_no_writes(db, error):
     def middle(tx):
-        db.transact(fee, tx=tx if passes_tx else None)
+        db.transact(fee, tx=tx)
         tx.put("{u}note", 1)
         raise error
 
     def order(tx):
         tx.put("{u}money", tx.get("{u}money") - 10, ttl=1_000)
         with suppress(error):
-            db.transact(middle, tx=tx if passes_tx else None)
-        db.transact(lambda tx: tx.put("{u}money", tx.get("{u}money") * 2, ttl="keep"))
+            db.transact(middle, tx=tx)
+        db.transact(lambda tx: tx.put("{u}money", tx.get("{u}money") * 2, ttl="keep"), tx=tx)
 
     db.transact(order)
     assert dict(db.scan("{u}")) == {"{u}money": 180}
@@ -129,7 +170,8 @@ def test_a_joined_function_that_raises_leaves_no_writes(db, passes_tx, error):
 def test_the_reads_of_a_joined_function_that_raises_are_conditions(db):
     def check(tx):
         if not tx.get("{u}open"):
-            db.put("{u}open", True)
+            with tx.outside():
+                db.put("{u}open", True)
             raise KeyError
 
     def order(tx):
@@ -161,41 +203,52 @@ def test_threads_that_get_tx_lose_no_update(db):
 async def test_tasks_that_join_lose_no_update(adb):
     async def order(tx):
         await tx.get("{u}money")
-        await asyncio.gather(*(adb.transact(async_fee) for _ in range(5)))
+        await asyncio.gather(*(adb.transact(async_fee, tx=tx) for _ in range(5)))
         assert await asyncio.create_task(adb.get("{u}money"), context=Context()) == 100
 
     await adb.transact(order)
     assert await adb.get("{u}money") == 95
 
 
-@pytest.mark.parametrize(
-    ("begins_inside", "fails", "money"), [(True, False, 99), (True, True, 100), (False, True, 99)]
-)
-async def test_a_task_that_outlives_the_function(adb, begins_inside, fails, money):
+@pytest.mark.parametrize("is_outside", [False, True])
+@pytest.mark.parametrize("ending", ["reads", "writes", "conflicts once", "raises"])
+async def test_a_task_that_outlives_the_function_is_refused_unless_its_run_commits(
+    adb, ending, is_outside
+):
     tasks, go_on = [], asyncio.Event()
 
-    async def slow_fee(tx):
+    async def count():
         await go_on.wait()
-        await async_fee(tx)
-
-    async def background():
-        if not begins_inside:
-            await go_on.wait()
-        await adb.transact(slow_fee)
+        await adb.incr("{u}count")
 
     async def order(tx):
-        tasks.append(asyncio.create_task(background()))
-        await tx.get("{u}money")
-        await asyncio.sleep(0)
-        if fails:
+        with tx.outside() if is_outside else nullcontext():
+            tasks.append(asyncio.create_task(count()))
+        money = await tx.get("{u}money")
+        if ending == "raises":
             raise KeyError
+        if ending == "conflicts once" and money == 100:
+            with tx.outside():
+                await adb.incr("{u}money")
+        if ending != "reads":
+            tx.put("{u}order", 1)
 
     with suppress(KeyError):
         await adb.transact(order)
     go_on.set()
-    (error,) = await asyncio.gather(*tasks, return_exceptions=True)
-    assert await adb.get("{u}money") == money
-    assert ("that run has failed" in str(error)) == (money == 100)
+    errors = [each for each in await asyncio.gather(*tasks, return_exceptions=True) if each]
+    is_refused = not is_outside and ending in ("conflicts once", "raises")
+    assert ["has not committed" in str(error) for error in errors] == [True] * is_refused
+    assert await adb.get("{u}count", 0) == len(tasks) - is_refused
+
+
+async def test_the_caller_and_its_later_tasks_are_free_after_a_failed_transaction(adb):
+    async def fail(tx):
+        raise KeyError
+
+    with suppress(KeyError):
+        await adb.transact(fail)
+    assert await asyncio.create_task(adb.incr("{u}money")) == await adb.get("{u}money") == 101
 
 
 @pytest.mark.parametrize(
@@ -206,12 +259,20 @@ async def test_a_task_that_outlives_the_function(adb, begins_inside, fails, mone
         lambda db: db.update("{u}money", lambda money: money - 1),
         lambda db: db.batch({"{u}money": db.get("{u}money") - 1}),
         lambda db: db.put_many({"{u}money": db.get("{u}money") - 1, "{u}other": 1}),
+        lambda db: db.transact(fee),
+        lambda db: db.transact(lambda tx: (fee(tx), tx.put("{other}paid", 1))),
     ],
-    ids=["incr", "put", "update", "batch", "put_many"],
+    ids=["incr", "put", "update", "batch", "put_many", "transact", "transact across tags"],
 )
 def test_a_function_that_spoils_its_commit_twice_is_stopped(db, take):
+    def order(tx):
+        tx.get("{u}money")
+        with tx.outside():
+            take(db)
+        tx.put("{u}order", 1)
+
     with pytest.raises(BadRequest, match=r"key '\{u\}money'.*twice, and those changes remain"):
-        db.transact(lambda tx: (tx.get("{u}money"), take(db), tx.put("{u}order", 1)))
+        db.transact(order)
     assert (db.get("{u}money"), db.get("{u}order")) == (98, None)
 
 
@@ -219,14 +280,15 @@ def test_writes_that_spoil_each_key_at_most_once_are_allowed(db):
     missing = ["{u}a", "{u}b", "{u}c"]
 
     def order(tx):
-        db.incr("{u}runs")
-        tx.get_many(["{u}runs", "{u}lock", "{u}money", "{u}a", "{u}b", "{u}c"])
-        with suppress(kvstore.VersionConflict):
-            db.put("{u}money", 0, if_absent=True)
-        db.batch({"{u}lock": 1}, if_version={"{u}money": db.get_entry("{u}money").version})
-        db.delete("{u}lock")
-        if missing:
-            db.put(missing.pop(), 0)
+        with tx.outside():
+            db.incr("{u}runs")
+            tx.get_many(["{u}runs", "{u}lock", "{u}money", "{u}a", "{u}b", "{u}c"])
+            with suppress(kvstore.VersionConflict):
+                db.put("{u}money", 0, if_absent=True)
+            db.batch({"{u}lock": 1}, if_version={"{u}money": db.get_entry("{u}money").version})
+            db.delete("{u}lock")
+            if missing:
+                db.put(missing.pop(), 0)
         tx.put("{u}order", 1)
 
     db.transact(order)
@@ -281,176 +343,16 @@ def test_an_error_of_the_function_keeps_its_context(db):
     assert isinstance(raised.value.__context__, KeyError)
 
 
-def top_up(tx):
-    if (money := tx.get("{u}money")) <= 100:
-        tx.put("{u}money", money + 1_000)
-
-
-def open_account(tx):
-    if tx.get("{u}new") is None:
-        tx.put("{u}new", 100)
-
-
 @pytest.mark.parametrize(
-    "call",
-    [
-        lambda db, tx: db.transact(top_up),
-        lambda db, tx: db.transact(lambda _: db.transact(top_up)),
-        lambda db, tx: db.transact(lambda _: db.transact(top_up), tx=tx),
-        lambda db, tx: (db.transact(top_up), db.transact(lambda inner: inner.get("{u}money"))),
-    ],
-    ids=["directly", "in a middle one", "in a joined one", "another function reads"],
+    "charge", [lambda db, tx: db.transact(fee, tx=tx), lambda db, tx: fee(tx)], ids=["join", "put"]
 )
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_a_write_from_an_outdated_read_loses_no_inner_update(db, call, is_nested):
-    def pay(tx):
-        money = tx.get("{u}money")
-        call(db, tx)
-        with suppress(kvstore.VersionConflict):
-            tx.put("{u}money", money - 1)
-
-    db.transact(lambda tx: (tx.get("{u}money"), db.transact(pay)) if is_nested else pay(tx))
-    assert db.get("{u}money") == 1_099
-
-
-@pytest.mark.parametrize(("passes_tx", "money"), [(True, 90), (False, 89)])
-def test_a_write_after_tx_was_passed_or_after_a_new_read_is_sequential(db, passes_tx, money):
-    runs = []
-
-    def pay(tx):
-        runs.append(tx.get("{u}money"))
-        db.transact(fee, tx=tx if passes_tx else None)
-        tx.put("{u}money", (runs[0] if passes_tx else tx.get("{u}money")) - 10)
-
-    db.transact(pay)
-    assert (runs, db.get("{u}money")) == ([100], money)
-
-
-def test_an_inner_transaction_is_stopped_before_it_spoils_the_commit_twice(db):
-    def pay(tx):
-        money = tx.get("{u}money")
-        with suppress(kvstore.KVError):
-            db.transact(fee)
-        tx.put("{u}money", money - 10)
-
-    with pytest.raises(BadRequest, match=r"key '\{u\}money'.*conflicts with itself.*remain"):
-        db.transact(pay)
-    assert db.get("{u}money") == 99
-
-
-@pytest.mark.parametrize(
-    ("use", "stored"),
-    [
-        (lambda db: db.get("{u}new") + 1, 100),
-        (lambda db: db.get_many(["{u}money", "{u}new"])["{u}new"] + 1, 100),
-        (lambda db: dict(db.scan("{u}"))["{u}new"] + 1, 100),
-        (lambda db: db.incr("{u}new"), 101),
-        (lambda db: db.update("{u}new", lambda money: money + 1), 101),
-    ],
-    ids=["get", "get_many", "scan", "incr", "update"],
-)
-def test_the_client_sees_what_an_inner_transaction_wrote(db, use, stored):
-    def visit(tx):
-        if tx.get("{u}new") is None:
-            db.transact(open_account)
-        return use(db)
-
-    assert (db.transact(visit), db.get("{u}new")) == (101, stored)
-
-
-def test_a_middle_transaction_keeps_its_own_tag(db):
-    def open_and_log(tx):
-        db.transact(open_account)
-        tx.put("{log}opened", tx.get("{log}opened", 0) + 1)
+def test_a_separate_transaction_cannot_use_the_outer_tx(db, charge):
+    """Each of its retries would charge again."""
 
     def order(tx):
-        if tx.get("{u}new") is None:
-            db.transact(open_and_log)
-        tx.put("{u}order", tx.get("{u}new"))
+        with tx.outside():
+            db.transact(lambda _: charge(db, tx))
 
-    db.transact(order)
-    assert (db.get("{u}order"), db.get("{log}opened")) == (100, 1)
-
-
-@pytest.mark.parametrize("key", ["{u}money", "{u}limit", "{other}limit"])
-@pytest.mark.parametrize("depth", [1, 2])
-def test_the_outer_tx_in_a_middle_transaction_is_used_once(db, key, depth):
-    rival_writes = [100]
-
-    def order(tx):
-        def middle(inner):
-            inner.get(key)
-            if rival_writes:
-                Context().run(db.put, key, rival_writes.pop())
-            db.transact(fee, tx=tx)
-            inner.put(f"{key}:checked", True)
-
-        db.transact(middle if depth == 1 else lambda _: db.transact(middle))
-
-    db.transact(order)
-    assert (db.get("{u}money"), db.get(f"{key}:checked")) == (99, True)
-
-
-async def test_the_asyncio_client_stops_joining_too(adb):
-    async def async_top_up(tx):
-        if (money := await tx.get("{u}money")) <= 100:
-            tx.put("{u}money", money + 1_000)
-
-    async def pay(tx, inner=async_top_up):
-        money = await tx.get("{u}money")
-        await adb.transact(inner)
-        tx.put("{u}money", money - 1)
-
-    async def count(tx):
-        await tx.get("{u}money")
-        await adb.transact(async_fee)
-        return await adb.incr("{u}money", 10)
-
-    await adb.transact(pay)
-    assert await adb.get("{u}money") == 1_099
-    assert await adb.transact(count) == 1_108
-    with pytest.raises(BadRequest, match="conflicts with itself"):
-        await adb.transact(lambda tx: pay(tx, async_fee))
-    assert await adb.get("{u}money") == 1_107
-
-
-async def test_the_outer_tx_in_a_middle_task_is_used_once(adb):
-    async def order(tx):
-        async def middle(inner):
-            await inner.get("{u}money")
-            await adb.transact(async_fee, tx=tx)
-
-        await asyncio.gather(adb.transact(middle), adb.transact(middle))
-
-    await adb.transact(order)
-    assert await adb.get("{u}money") == 98
-
-
-def test_a_middle_transaction_that_repeats_the_outer_one_is_stopped_too(db):
-    def order(tx):
-        def log(inner):
-            inner.get("{log}count")
-            db.transact(fee, tx=tx)
-            db.incr("{log}count")
-            inner.put("{log}last", 1)
-
-        db.transact(log)
-
-    with pytest.raises(BadRequest, match="conflicts with itself"):
+    with pytest.raises(BadRequest, match="Use the tx that the inner function receives"):
         db.transact(order)
-    assert (db.get("{log}count"), db.get("{u}money")) == (2, 100)
-
-
-def test_a_middle_transaction_that_repeats_the_outer_one_stops_joining_too(db):
-    def order(tx):
-        def log(inner):
-            count = inner.get("{log}n", 0)
-            db.transact(fee, tx=tx)
-            db.transact(lambda tx: tx.get("{log}n") or tx.put("{log}n", 10))
-            inner.put("{log}n", count + 1)
-
-        tx.get("{u}money")
-        db.transact(log)
-
-    db.transact(order)
-    assert (db.get("{log}n"), db.get("{u}money")) == (11, 99)
+    assert db.get("{u}money") == 100

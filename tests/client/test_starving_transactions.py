@@ -79,7 +79,8 @@ async def test_a_transaction_in_the_waiting_line_names_the_key_that_it_waits_for
             is_ahead.set()
             await asyncio.sleep(0.9)
         else:
-            await db.put("user:7", 5)
+            with tx.outside():
+                await db.put("user:7", 5)
 
     async def behind(tx):
         for key, value in (await tx.get_many(KEYS)).items():

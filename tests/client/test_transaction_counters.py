@@ -58,7 +58,8 @@ def test_a_large_value_is_reported_as_bytes(db):
 def test_a_wrong_value_is_not_reported_to_a_function_with_stale_reads(db):
     def count_while_open(tx):
         if tx.get("{t}open"):
-            db.batch({"{t}open": False, "{t}n": "closed"})
+            with tx.outside():
+                db.batch({"{t}open": False, "{t}n": "closed"})
             tx.incr("{t}n")
 
     db.put("{t}open", value=True)
@@ -124,7 +125,8 @@ def test_a_counter_that_was_read_is_a_condition(db):
         tx.incr("n")
         seen.append(tx.get("n"))
         if len(seen) == 1:
-            db.incr("n", 10)
+            with tx.outside():
+                db.incr("n", 10)
 
     seen = []
     db.transact(add)
@@ -138,7 +140,8 @@ def test_a_counter_conflicts_only_inside_a_scanned_range(db, counter, runs_expec
         tx.put("seat:ada", len(runs))
         tx.incr(counter)
         if len(runs) == 1:
-            db.incr(counter, 10)
+            with tx.outside():
+                db.incr(counter, 10)
 
     runs = []
     db.transact(book)
@@ -165,10 +168,10 @@ def test_joined_functions_add_up_unless_they_raise(db):
     assert db.get("n") == 8
 
 
-def test_an_implicitly_joined_increment_commits_or_fails_with_the_outer_function(db):
+def test_a_joined_increment_commits_or_fails_with_the_outer_function(db):
     def outer(tx):
         tx.get_many(["n", "other"])
-        db.transact(lambda inner: inner.incr("n"))
+        db.transact(lambda inner: inner.incr("n"), tx=tx)
         tx.incr("n", 10)
         tx.incr("last")
 

@@ -76,7 +76,8 @@ class Stuck:
         if next(self._runs):
             self.hangs.set()
             await asyncio.Future()
-        await self._db.incr("{s}n")
+        with tx.outside():
+            await self._db.incr("{s}n")
 
 
 async def test_callers_that_leave_the_line_block_nobody(db, monkeypatch):
@@ -127,8 +128,10 @@ def test_an_interrupt_at_any_line_leaves_later_transactions_intact(tmp_path):
 
     def outer(tx):
         tx.get("n")
-        db.transact(fee)
-        db.transact(fee)
+        db.transact(fee, tx=tx)
+        db.transact(fee, tx=tx)
+        with tx.outside():
+            db.get("n")
 
     tried = set()
 

@@ -87,7 +87,8 @@ async def test_callers_behind_a_read_that_fails_get_the_error_of_the_outage(db, 
 async def test_an_earlier_conflict_does_not_hide_the_outage(db, outage):
     async def lose(tx):
         await add(tx)
-        await db.put("n", 5)
+        with tx.outside():
+            await db.put("n", 5)
         outage.refused = Get
 
     with pytest.raises(kvstore.DeadlineExceeded, match=r"no quorum.*other writers were faster"):

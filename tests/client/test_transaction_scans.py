@@ -45,7 +45,8 @@ def runs_of(db, function, write):
         function(tx)
         tx.put("done", 1)
         if not next(runs):
-            write()
+            with tx.outside():
+                write()
 
     db.transact(run)
     return next(runs)
@@ -110,7 +111,8 @@ def test_a_function_never_sees_a_range_and_a_key_from_different_times(db, order,
         first, second = [lambda: len(tx.scan("s:")), lambda: tx.get("total", 0)][::order]
         seen = first()
         if seen == before:
-            write(after)
+            with tx.outside():
+                write(after)
         return seen, second()
 
     write(before)
@@ -164,7 +166,8 @@ def test_a_range_is_validated_before_a_wider_one_replaces_it(db, p):
     def widen(tx):
         narrow = tx.scan(p + "a")
         if not narrow:
-            db.put(p + "a", 1)
+            with tx.outside():
+                db.put(p + "a", 1)
         return narrow, tx.scan(p)
 
     assert db.transact(widen) == ([(p + "a", 1)],) * 2
@@ -176,16 +179,17 @@ def test_wrong_arguments_are_refused(db, options):
         db.transact(lambda tx: tx.scan(**{"prefix": "s:"} | options))
 
 
-@pytest.mark.parametrize(("is_inner", "written"), [(False, 2), (True, 1)])
-def test_an_outside_insert_into_the_range_conflicts_with_itself(db, is_inner, written):
+@pytest.mark.parametrize("is_inner", [False, True])
+def test_an_outside_insert_into_the_range_conflicts_with_itself(db, is_inner):
     def outer(tx):
         key = f"s:{len(tx.scan('s:'))}"
-        db.transact(lambda inner: inner.put(key, 0)) if is_inner else db.put(key, 0)
+        with tx.outside():
+            db.transact(lambda inner: inner.put(key, 0)) if is_inner else db.put(key, 0)
         tx.put("done", 1)
 
     with pytest.raises(BadRequest, match=r"scans the range 's:' .* conflicts with itself"):
         db.transact(outer)
-    assert db.count() == written
+    assert db.count() == 2
 
 
 def test_a_joined_scan_sees_its_parents_writes_and_binds_the_root_even_if_it_raises(db):
@@ -204,27 +208,6 @@ def test_a_joined_scan_sees_its_parents_writes_and_binds_the_root_even_if_it_rai
         db.transact(middle, tx=tx)
 
     assert runs_of(db, outer, lambda: db.put("s:c", 1)) == 2
-    assert db.get("s:a") == 1
-
-
-@pytest.mark.parametrize("order", [1, -1])
-@pytest.mark.parametrize("is_inner", [False, True])
-def test_a_scan_at_any_depth_turns_implicit_joins_off(db, order, is_inner):
-    def outer(tx):
-        def scan():
-            return db.transact(lambda inner: inner.scan("s:")) if is_inner else tx.scan("s:")
-
-        def create():
-            if tx.get("s:a") is None:
-                db.transact(lambda inner: inner.put("s:a", 1))
-
-        for step in [scan, create][::order]:
-            step()
-        assert scan() == [("s:a", 1)]
-        raise LookupError
-
-    with pytest.raises(LookupError):
-        db.transact(outer)
     assert db.get("s:a") == 1
 
 

@@ -1,8 +1,10 @@
 """Jobs that are queued by a transaction, typed jobs, and writes that need a lock."""
 
+import asyncio
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -33,11 +35,13 @@ def test_a_job_exists_only_if_its_transaction_commits(db):
         balance = tx.get("balance")
         queue.put(balance, tx=tx)
         queue.put("later", tx=tx, delay=TTL)
-        assert queue.waiting() == 0
+        with tx.outside():
+            assert queue.waiting() == 0
         if balance == 0:
             raise KeyError
         if balance == 1:
-            db.put("balance", 2)  # so the function runs again
+            with tx.outside():
+                db.put("balance", 2)  # so the function runs again
 
     queue = recipes.queue(db, "receipts")
     db.put("balance", 0)
@@ -61,8 +65,9 @@ def test_a_waiting_worker_gets_a_job_that_commits_after_later_ones(db):
     def pay(tx):
         tx.put("balance", 1)
         queue.put("first", tx=tx)
-        queue.put("second")
-        wait_for(lambda: done and db.count("queue:{receipts}:idle-place:"), "the worker waits")
+        with tx.outside():
+            queue.put("second")
+            wait_for(lambda: done and db.count("queue:{receipts}:idle-place:"), "the worker waits")
 
     queue, done = recipes.queue(db, "receipts"), []
     with ThreadPoolExecutor(1) as pool:
@@ -155,13 +160,14 @@ def test_an_owner_that_does_not_know_of_its_loss_cannot_write(db, kind):
 def test_a_renewal_is_no_loss(db, monkeypatch):
     def write(tx):
         runs.append(lock.check(tx=tx))
-        lock.change("while the function runs")
+        with tx.outside():
+            lock.change("while the function runs")
         tx.put("report", 1)
 
     def renew_during_first_commit(hold):
         monkeypatch.setattr(Hold, "expected_version", expected_version)
         version = expected_version(hold)
-        lock.change("while the commit is on its way")
+        Context().run(lock.change, "while the commit is on its way")
         return version
 
     runs, expected_version = [], Hold.expected_version
@@ -178,9 +184,71 @@ def test_a_write_under_a_lock_does_not_wait_for_the_commit_of_an_outer_transacti
 
     def outer(tx):
         if tx.get("report") is None:
-            with recipes.lock(db, "l", ttl=TTL) as lock:
+            with tx.outside(), recipes.lock(db, "l", ttl=TTL) as lock:
                 db.transact(lambda inner: create(lock, inner))
         tx.put("seen", True)
 
     db.transact(outer)
     assert db.get_many(["report", "seen"]) == {"report": 1, "seen": True}
+
+
+def test_a_refused_call_changes_no_lock_or_job(db):
+    queue = recipes.queue(db, "receipts", ttl=TTL)
+    queue.put("only")
+    with (
+        recipes.lock(db, "l", ttl=TTL) as lock,
+        recipes.semaphore(db, "s", 2, ttl=TTL) as semaphore,
+        queue.take(timeout=0) as job,
+    ):
+        before = dict(db.scan_entries())
+        for call in (
+            lambda: queue.put("second"),
+            lambda: queue.take(timeout=0),
+            *(job.done, job.give_back, job.__enter__, lambda: job.fail("no")),
+            *(lock.release, semaphore.release, lambda: lock.change("new")),
+            recipes.lock(db, "other").acquire,
+            recipes.semaphore(db, "other", 1).acquire,
+            recipes.announce(db, "worker").__enter__,
+            recipes.rate_limit(db, "calls", 1, 60).allow,
+        ):
+            with pytest.raises(BadRequest, match=r"with tx\.outside"):
+                db.transact(lambda tx, call=call: call())
+        assert dict(db.scan_entries()) == before
+        assert (lock.is_held, semaphore.is_held, job.is_held) == (True, True, True)
+    assert queue.waiting() == 0
+
+
+def test_a_cached_function_runs_outside_but_is_invalidated_after_the_commit(db):
+    @recipes.cached(db, ttl=TTL, name="price")
+    def price():
+        return db.incr("price")
+
+    assert db.transact(lambda tx: (price(), price())) == (1, 1)
+    # Before the commit, another caller would cache the old value again.
+    with pytest.raises(BadRequest, match="before or after `transact`"):
+        db.transact(lambda tx: price.invalidate())
+
+
+async def test_background_work_that_began_in_a_failed_transaction_goes_on():
+    async def begin(tx):
+        await copy.__aenter__()
+        with tx.outside():
+            await lock.acquire()
+        raise KeyError
+
+    async with kvstore.open_async(":memory:") as db:
+        changes = asyncio.Queue()
+
+        async def on_change(key):
+            changes.put_nowait(await db.get_entry(key))
+
+        copy = recipes.live_copy(db, "setting:", on_change=on_change)
+        lock = recipes.lock(db, "l", ttl=1.5)
+        with suppress(KeyError):
+            await db.transact(begin)
+        async with db.watch(lock.key) as events:
+            assert (await anext(events)).type == "put"  # a renewal
+        await db.put("setting:a", 1)
+        assert (await changes.get()).value == 1
+        await lock.release()
+        await copy.__aexit__()

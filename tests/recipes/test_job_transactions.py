@@ -114,7 +114,8 @@ def test_a_function_that_runs_again_finishes_the_job_once(db, queue):
         job.done(tx=tx)
         tx.put("effects", effects + 1)
         if not effects:
-            db.put("effects", 10)
+            with tx.outside():
+                db.put("effects", 10)
 
     with queue.take(timeout=0) as job:
         db.transact(count)
@@ -143,7 +144,7 @@ def test_a_late_worker_neither_commits_nor_takes_the_job_from_the_next_one(db, q
 
 def test_a_block_that_ends_before_the_commit_is_refused_and_keeps_the_job(db, queue):
     def count(tx):
-        with queue.take(timeout=0) as job:
+        with tx.outside(), queue.take(timeout=0) as job:
             finish(db, job, tx=tx)
 
     with pytest.raises(kvstore.BadRequest, match="inside the job's `with` block"):

@@ -73,14 +73,6 @@ class ContendedKeys:
         recent = {each: until for each, until in known.items() if until > now}
         self._contended_until[key] = recent | {bounds: now + CONTENDED_S}
 
-    def forget(self, key: bytes) -> None:
-        """Stop treating a key as contended.
-
-        The next transaction on the key commits without first queuing at the node to reserve it.
-        """
-        self._contended_until.pop(key, None)
-        self._commits.pop(key, None)
-
 
 def _overlap(first: Bounds, second: Bounds) -> bool:
     start = max(first[0], second[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
+from kvstore.client.lowlevel import check_outside
 from kvstore.errors import KVError
 from kvstore.recipes.aio.lease import AsyncLease
 from kvstore.recipes.concurrency import AsyncRenewal
@@ -31,6 +32,7 @@ class AsyncAnnouncement:
         return self.__dict__ | {"_keeping": None}
 
     async def __aenter__(self) -> Self:
+        check_outside(self._client, "`announce`")
         await self._ensure_held()
         self._keeping = AsyncRenewal(self._ensure_held, lambda: self._lease.ttl / 10)
         return self

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import LargeValue
-from kvstore.client.lowlevel import replacement_check
+from kvstore.client.lowlevel import outside, replacement_check
 from kvstore.errors import ClientClosed, KVError, Unavailable
 from kvstore.recipes.concurrency import AsyncRenewal, async_call, async_notify, log
 
@@ -50,6 +50,11 @@ class AsyncLiveCopy(Mapping["Key", Any]):
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
+        with outside():  # a copy is never part of a transaction, even if one starts it
+            await self._start()
+        return self
+
+    async def _start(self) -> None:
         self._has_failed = False
         self._must_reload = False
         self._is_closed = False
@@ -63,7 +68,6 @@ class AsyncLiveCopy(Mapping["Key", Any]):
             self._watch.close()
             raise
         self._following = AsyncRenewal(self._follow, lambda: _PAUSE_S if self._has_failed else 0.0)
-        return self
 
     async def __aexit__(self, *exception: object) -> None:
         self._is_closed = True

@@ -6,6 +6,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
+from kvstore.client.lowlevel import check_outside
 from kvstore.errors import KVError
 from kvstore.recipes.concurrency import Renewal
 from kvstore.recipes.sync.lease import Lease
@@ -30,6 +31,7 @@ class Announcement:
         return self.__dict__ | {"_keeping": None}
 
     def __enter__(self) -> Self:
+        check_outside(self._client, "`announce`")
         self._ensure_held()
         self._keeping = Renewal(self._ensure_held, lambda: self._lease.ttl / 10)
         return self

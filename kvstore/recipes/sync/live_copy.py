@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import LargeValue
-from kvstore.client.lowlevel import replacement_check
+from kvstore.client.lowlevel import outside, replacement_check
 from kvstore.errors import ClientClosed, KVError, Unavailable
 from kvstore.recipes.concurrency import Renewal, call, log, notify
 
@@ -51,6 +51,11 @@ class LiveCopy(Mapping["Key", Any]):
         self._is_closed = False
 
     def __enter__(self) -> Self:
+        with outside():  # a copy is never part of a transaction, even if one starts it
+            self._start()
+        return self
+
+    def _start(self) -> None:
         self._has_failed = False
         self._must_reload = False
         self._is_closed = False
@@ -64,7 +69,6 @@ class LiveCopy(Mapping["Key", Any]):
             self._watch.close()
             raise
         self._following = Renewal(self._follow, lambda: _PAUSE_S if self._has_failed else 0.0)
-        return self
 
     def __exit__(self, *exception: object) -> None:
         self._is_closed = True

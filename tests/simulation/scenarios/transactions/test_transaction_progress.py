@@ -172,7 +172,8 @@ class TestFourthRun:
 
     def test_sees_its_write_through_the_client(self, cluster, tag):
         async def rest(tx):
-            await cluster.db.put(self.b, 7)
+            with tx.outside():
+                await cluster.db.put(self.b, 7)
             return await tx.get(self.b)
 
         assert self.run(cluster, tag, rest) == (7, 4)

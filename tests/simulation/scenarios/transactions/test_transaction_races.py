@@ -104,7 +104,8 @@ def test_a_high_version_in_one_slot_saves_no_validation_in_another(monkeypatch):
         if not first:
             task = writer.process.spawn(cluster.write_both(1, writer.client))
             while not task.done():
-                await cluster.db.get("other")
+                with tx.outside():
+                    await cluster.db.get("other")
         return first, await tx.get(lower)
 
     assert cluster.call(cluster.db.transact(read_around_a_write)) == (1, 1)
