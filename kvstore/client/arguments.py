@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
+
+REQUIRED: Final[Any] = object()
+"""The default of an argument whose absence needs a better message than Python's own."""
 
 
 def seconds_of(value: Any) -> Any:

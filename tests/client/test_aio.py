@@ -65,10 +65,10 @@ async def session(db: AsyncClient) -> None:
     assert window is not None
     assert window.expires_at is not None
     assert [pair async for pair in db.scan_entries("window")] == [("window", window)]
-    assert await db.touch("window", if_version=window.version) is True
+    assert await db.touch("window", None, if_version=window.version) is True
     with pytest.raises(VersionConflict):
-        await db.touch("window", if_version=window.version)
-    assert await db.touch("n") is True
+        await db.touch("window", None, if_version=window.version)
+    assert await db.touch("n", None) is True
     assert await db.delete("k") is True
     await db.put_many({f"city:{i}": i for i in range(300)})
     assert await db.get_many(["city:1", "city:2", "none"]) == {"city:1": 1, "city:2": 2}

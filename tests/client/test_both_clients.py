@@ -139,7 +139,9 @@ def test_raw_bytes_keep_their_content_type_and_expiry(db: Client) -> None:
     assert entry.expires_at == datetime.fromtimestamp(1_700_000_060, UTC)
     assert db.get("page") == b"<html>"
     assert db.touch("page", 60) is True
-    assert db.touch("nothing") is False
+    assert db.touch("nothing", None) is False
+    with pytest.raises(BadRequest, match=r"touch of 'page' needs a time.*touch\(key, None\)"):
+        db.touch("page")
 
 
 def test_incrementing_a_text_is_refused(db: Client) -> None:

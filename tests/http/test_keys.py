@@ -350,17 +350,19 @@ async def test_touch_sets_and_removes_a_time_to_live(http: Harness) -> None:
     assert (read.body, read.headers["content-type"]) == (b"v", "text/plain")
     assert read.headers["etag"] == touched.headers["etag"]
     assert "x-kv-expires-at" in read.headers
-    await http.ask("POST", "/v1/kv/k/touch")
+    assert "?ttl=never" in (await http.ask("POST", "/v1/kv/k/touch")).json["detail"]
+    assert "x-kv-expires-at" in (await http.ask("GET", "/v1/kv/k")).headers
+    await http.ask("POST", "/v1/kv/k/touch?ttl=never")
     assert "x-kv-expires-at" not in (await http.ask("GET", "/v1/kv/k")).headers
     assert (await http.ask("POST", "/v1/kv/none/touch?ttl=1")).problem == "not-found"
     assert (await http.ask("POST", "/v1/kv/k/touch?ttl=0")).problem == "bad-parameter"
-    assert (await http.ask("POST", "/v1/kv/k/touch", If_Match="*")).status == 204
+    assert (await http.ask("POST", "/v1/kv/k/touch?ttl=9", If_Match="*")).status == 204
     tag = (await http.ask("GET", "/v1/kv/k")).headers["etag"]
     renewed = await http.ask("POST", "/v1/kv/k/touch?ttl=9", If_Match=tag)
     assert renewed.status == 204
     late = await http.ask("POST", "/v1/kv/k/touch?ttl=9", If_Match=tag)
     assert f'"{late.json["current"]}"' == renewed.headers["etag"]
-    assert (await http.ask("POST", "/v1/kv/none/touch", If_Match=tag)).status == 404
+    assert (await http.ask("POST", "/v1/kv/none/touch?ttl=9", If_Match=tag)).status == 404
 
 
 async def test_incr_is_an_action_of_post_only(http: Harness) -> None:

@@ -38,7 +38,7 @@ BODIES = {
 TARGETS = {
     "/v1/kv/{key}": "/v1/kv/{t}a",
     "/v1/kv/{key}/incr": "/v1/kv/{t}n/incr",
-    "/v1/kv/{key}/touch": "/v1/kv/{t}a/touch",
+    "/v1/kv/{key}/touch": "/v1/kv/{t}a/touch?ttl=60",
 }
 
 Trial = Callable[[Harness, "Operation"], Awaitable[Answer]]
@@ -58,6 +58,8 @@ class Operation:
     async def ask(self, http: Harness, query: str = "", **headers: str) -> Answer:
         if self.body is not None:
             headers.setdefault("Content_Type", JSON)
+        if "?" in self.target:
+            query = query.replace("?", "&")
         return await http.ask(self.method, self.target + query, self.body, **headers)
 
 
@@ -322,6 +324,6 @@ def test_the_limits_in_the_document_hold() -> None:
     settings, parameters = HttpSettings(), document()["components"]["parameters"]
     assert parameters["Timeout"]["schema"]["maximum"] == settings.timeout_s_max
     assert f"default is {settings.timeout_s_default:g}" in parameters["Timeout"]["description"]
-    assert parameters["Ttl"]["schema"]["maximum"] == TTL_MS_MAX / 1000
+    assert parameters["Ttl"]["schema"]["oneOf"][0]["maximum"] == TTL_MS_MAX / 1000
     assert parameters["Limit"]["schema"]["maximum"] == LIMIT_MAX
     assert parameters["Limit"]["schema"]["default"] == LIMIT_DEFAULT

@@ -37,7 +37,7 @@ def url(request, tmp_path_factory):
 async def db(url, monkeypatch):
     monkeypatch.setenv("KVSTORE_URL", url)
     async with kvstore.connect_async() as client:
-        await client.delete_prefix("")
+        await client.delete_prefix("", all=True)
         yield client
 
 

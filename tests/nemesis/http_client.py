@@ -127,7 +127,7 @@ class HttpClient:
         return int(answer.document)
 
     def touch(self, key: str, ttl: float | None, *, operation_id: str | None = None) -> bool:
-        parameters = {} if ttl is None else {"ttl": f"{ttl:g}"}
+        parameters = {"ttl": "never" if ttl is None else f"{ttl:g}"}
         answer = self._write("POST", f"{_path(key)}/touch", parameters, {}, b"", operation_id)
         return answer.status == 204
 

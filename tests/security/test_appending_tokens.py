@@ -28,7 +28,7 @@ async def test_an_append_does_not_take_the_piece_of_another_one_for_its_own(cert
             await db.put("runs/log", OLD)
             refused = await db.open("runs/log", "ab")
             await refused.write(b"lost")
-            await db.touch("runs/log")
+            await db.touch("runs/log", None)
             with pytest.raises(VersionConflict):
                 await refused.close()
             for line in (b"kept", b"more"):

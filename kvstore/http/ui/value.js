@@ -110,12 +110,12 @@ function expires(value) {
     const set = async (query) => {
       try {
         await ask(keyPath(value.key, query, "/touch"), { method: "POST", headers: { "If-Match": value.version } });
-        reopen(value, "ttl" in query ? "The expiry was changed." : "This key does not expire any more.");
+        reopen(value, query.ttl !== "never" ? "The expiry was changed." : "This key does not expire any more.");
       } catch (error) {
         place.replaceChildren(failure(explained(error)));
       }
     };
-    place.replaceChildren("in ", number, unit, press("Set", () => set({ ttl: number.value * unit.value }), "primary"), press("Never", () => set({})));
+    place.replaceChildren("in ", number, unit, press("Set", () => set({ ttl: number.value * unit.value }), "primary"), press("Never", () => set({ ttl: "never" })));
     number.select();
   }, "quiet"));
   return fact("Expires", place);

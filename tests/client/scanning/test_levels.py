@@ -55,7 +55,7 @@ def texts(shortest, longest):
 @example({"éa".encode(), "éb".encode()}, b"", b"\xc3", 1)
 @example({b"a" * (KEY_BYTES_MAX - 1) + b":", b"\xff" * KEY_BYTES_MAX}, b"", b":", 1)
 def test_every_key_belongs_to_exactly_one_entry(db, stored, prefix, separator, limit):
-    db.delete_prefix("")
+    db.delete_prefix("", all=True)
     db.put_many(dict.fromkeys(stored, 1))
     keys, groups = level_of(stored, prefix, separator)
     for keys_per_read in (1, 32):

@@ -46,6 +46,15 @@ def test_delete_prefix_deletes_only_between_its_bounds(store):
     assert [n for _, n in store.scan(ordered=True)] == [-1, 1, 7, 8, 10]
 
 
+def test_an_empty_prefix_deletes_all_keys_only_on_request(store):
+    store.put_many({"a": 1, "b": 2, "c": 3})
+    for prefix, bounds in ("", {}), (b"", {}), ("", {"start": "", "stop": b""}):
+        with pytest.raises(BadRequest, match="all=True"):
+            store.delete_prefix(prefix, **bounds)
+    assert store.delete_prefix("", stop="b") == 1
+    assert store.delete_prefix("", all=True) == 2
+
+
 def test_a_bound_must_begin_with_the_prefix_and_does_not_imply_order(store):
     with pytest.raises(BadRequest, match="ordered=True"):
         store.scan("o:", start="o:1")

@@ -17,5 +17,5 @@ def node_url(tmp_path_factory):
 def node_db(node_url):
     """A client of the node, which has no keys."""
     with kvstore.connect(node_url, timeout=WAIT_S) as client:
-        client.delete_prefix("")
+        client.delete_prefix("", all=True)
         yield client

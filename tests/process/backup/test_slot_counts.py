@@ -46,8 +46,8 @@ def move(request, urls, tmp_path):
         kvstore.connect(old_url, timeout=WAIT_S) as old,
         kvstore.connect(new_url, timeout=WAIT_S) as new,
     ):
-        old.delete_prefix("")
-        new.delete_prefix("")
+        old.delete_prefix("", all=True)
+        new.delete_prefix("", all=True)
         yield SimpleNamespace(
             old=old,
             new=new,

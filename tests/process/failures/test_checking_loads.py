@@ -20,7 +20,7 @@ from tests.support.waiting import WAIT_S, wait_for
 
 @pytest.fixture(autouse=True)
 def _no_keys(db):
-    db.delete_prefix("")
+    db.delete_prefix("", all=True)
 
 
 def lost(method, db, *arguments, **options):
