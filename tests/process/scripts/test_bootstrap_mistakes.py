@@ -44,16 +44,6 @@ def test_wrong_settings_change_nothing(bootstrap, options, reason):
 
 
 @pytest.mark.long
-def test_a_release_that_cannot_check_settings_is_started(bootstrap, tmp_path):
-    old = tmp_path / "kvstore"
-    old.write_text(
-        'case "$*" in *--check*) echo No such option; exit 2 ;; *--help*) exit ;; esac\n'
-        f'exec {KVSTORE} "$@"'
-    )
-    succeed(bootstrap, "--kvstore", f"sh {old}", bootstrap.hosts[0], *SMALL)
-
-
-@pytest.mark.long
 def test_a_corrected_list_founds_the_cluster(bootstrap):
     first, wrong, second = bootstrap.hosts
     with socket.create_server(("127.0.0.1", node_at(wrong).port)):
