@@ -240,7 +240,7 @@ async def test_gets_and_checks_need_read_access_and_increments_need_both(http, t
         (op("incr", "a"), op("incr", "a"), "occurs twice"),
         (op("check", "a", if_absent=True), op("incr", "a"), "occurs twice"),
         (op("get", "a"), op("get", "b", consistency="eventual"), "cannot be eventual"),
-        (op("delete", "a"), op("touch", "b"), "cannot have a touch"),
+        (op("delete", "a"), op("touch", "b", ttl=5), "cannot have a touch"),
         (op("delete", "a"), op("incr", "b", ttl=5), "cannot have a 'ttl'"),
         # A missing or misplaced condition must not count as met (etcd issues 10314 and 13035).
         (op("delete", "a"), op("check", "b"), "a check needs"),

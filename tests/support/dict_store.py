@@ -28,6 +28,7 @@ from kvstore.cluster.operations import (
     Result,
     Scan,
     Touch,
+    Validated,
 )
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import (
@@ -68,6 +69,8 @@ class DictStore:
         if isinstance(op, Get):
             record = self._live(op.key)
             return Absent() if record is None else Found(record)
+        if isinstance(op, Scan) and op.validation is not None:  # there is no key log to ask
+            return Validated(is_unchanged=False, positions=op.validation.positions, unfinished=[])
         if isinstance(op, Scan):
             return self._page(op)
         for write in op.writes if isinstance(op, Atomic) else [op]:

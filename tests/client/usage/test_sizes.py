@@ -27,7 +27,7 @@ def test_groups_agree_with_a_plain_count(stored, rows):
     expected = Counter()
     for key, size in stored.items():
         expected[group_of(key, b"") or key] += size
-    report = counted.report([])
+    report = counted.report()
     assert [row.bytes for row in report.groups] == [size for _, size in expected.most_common(rows)]
     assert [row.bytes for row in report.largest_keys] == sorted(stored.values())[::-1][:rows]
     assert sum(row.keys for row in report.groups) + report.other.keys == len(stored)
@@ -41,7 +41,7 @@ def test_a_large_group_is_found_after_too_many_small_ones(monkeypatch):
     for slot in range(100):
         counted.add(slot, [b"%d:a" % slot], [1_000 if slot == 70 else 1])
         assert len(counted._group_keys) <= 10
-    report = counted.report([])
+    report = counted.report()
     assert report.groups == [KeySize("70:", keys=1, bytes=1_000)]
     assert report.other == Size(keys=99, bytes=99)
     assert not report.groups_are_exact
