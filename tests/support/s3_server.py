@@ -36,15 +36,9 @@ def use_endpoint(patch, endpoint):
     """Replace all of the user's settings for S3."""
     _parse_api_models_once()
     for name in [*os.environ]:
-        if name.startswith(("AWS_", "FSSPEC_")):
+        if name.startswith("AWS_"):
             patch.delenv(name)
-    patch.setattr("fsspec.config.conf", {})
-    for name in (
-        "AWS_CONFIG_FILE",
-        "AWS_SHARED_CREDENTIALS_FILE",
-        "BOTO_CONFIG",
-        "FSSPEC_CONFIG_DIR",
-    ):
+    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"):
         patch.setenv(name, os.devnull)
     patch.setenv("no_proxy", "127.0.0.1", prepend=",")
     patch.setenv("AWS_ENDPOINT_URL", endpoint)

@@ -3,8 +3,8 @@
 Deleting files and publishing metadata are transactions that check the folder's lock. A condition on
 the file's version would not do, because a newer backup reuses a file without changing it.
 
-A cluster refuses such a transaction if it has nodes of a release before 0.6, if it is the first one
-and a node is down, or if it exceeds 1 MiB. Then the lock is checked before and after the change.
+A cluster refuses such a transaction if it is the cluster's first one and a node is down, or if it
+exceeds 1 MiB. Then the lock is checked before and after the change.
 """
 
 from __future__ import annotations
@@ -119,9 +119,8 @@ class ClusterFolder:
                 self._change_between_checks(delete)
         if not can_transact:
             self._warn(
-                f"files of {self} were deleted without a transaction, because nodes are down or "
-                "run a release before 0.6. If this backup was suspended, run `kvstore backup "
-                "--check`"
+                f"files of {self} were deleted without a transaction, because nodes are down. "
+                "If this backup was suspended, run `kvstore backup --check`"
             )
 
     def _delete(self, names: Iterable[str], store: Client | Transaction) -> None:
@@ -184,6 +183,9 @@ class ClusterFolder:
 
     def stop_retrying(self) -> None:
         """Do nothing, because the client's timeout limits its retries."""
+
+    def cancel_transfers(self) -> None:
+        """Do nothing, because the client cannot cancel the calls of other threads."""
 
     def close(self) -> None:
         """Close the client."""

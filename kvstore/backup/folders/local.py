@@ -135,6 +135,9 @@ class LocalFolder:
     def stop_retrying(self) -> None:
         """Do nothing, because a local folder has no server."""
 
+    def cancel_transfers(self) -> None:
+        """Do nothing, because a local folder has no server."""
+
     def close(self) -> None:
         """Do nothing, because a local folder has no connections."""
 

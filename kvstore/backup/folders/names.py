@@ -36,7 +36,7 @@ DELTA_NAME: Final = re.compile(
     CHANGES + r"(\d{10})-(\d{1,14})-([0-9a-f]{16})-([0-9a-f]{16})(-g)?(-u)?(-v)?"
 )
 MARKER: Final = "9999-12-31T23.59.59.999999Z.backup"
-"""Identifies a folder of format 3. Earlier releases take it for the newest backup."""
+"""Identifies a folder of format 3. Its name sorts after that of every backup."""
 
 UNFINISHED: Final = ".part"
 

@@ -107,17 +107,21 @@ class BackupFolder(Protocol):
     def stop_retrying(self) -> None:
         """Stop waiting for a failed server in all threads, because the command was interrupted."""
 
+    def cancel_transfers(self) -> None:
+        """Make the running uploads and downloads of all threads fail, if they can take long."""
+
     def close(self) -> None:
         """Release connections."""
 
 
 @contextmanager
 def interruptible(folder: BackupFolder) -> Iterator[None]:
-    """On Ctrl-C, end the retries of the threads that use the folder, so that they can be joined."""
+    """On Ctrl-C, end the retries and transfers of other threads, so that they can be joined."""
     try:
         yield
     except (KeyboardInterrupt, CancelledError):
         folder.stop_retrying()
+        folder.cancel_transfers()
         raise
 
 

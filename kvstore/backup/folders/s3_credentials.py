@@ -1,78 +1,92 @@
-"""Lets a caller put a deadline on fetching credentials.
+"""Gives a ``credential_process`` a time limit.
 
-botocore has none for a ``credential_process``, and all requests wait for a running refresh. It
-fetches credentials in two places: when it makes a client, and before it signs a request.
-
-aiobotocore leaves that process running when the wait is cancelled. So its providers get another
-function for starting the process, for which the session has no public option.
+botocore waits for that process without limit, and all requests wait for a running refresh. Its
+provider takes the function that starts the process as an argument. So two providers of the default
+chain are replaced: that of the profile, and that of a role, whose source profile can name one.
 """
 
 from __future__ import annotations
 
-import asyncio
+import subprocess
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import psutil
-from aiobotocore.credentials import AioProcessProvider
-from aiobotocore.session import AioSession
+from botocore.credentials import (
+    AssumeRoleProvider,
+    CanonicalNameCredentialSourcer,
+    ProcessProvider,
+    ProfileProviderBuilder,
+)
+from botocore.exceptions import CredentialRetrievalError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
-    Fetch = Callable[[], Awaitable[Any]]
+TIMEOUT_S: Final = 30.0
+"""Not shorter, because any faster process is fast enough to keep the folder's lock."""
 
-
-class GuardedSession(AioSession):  # type: ignore[misc]
-    """Passes each function that may fetch credentials to ``guard``, which must call it."""
-
-    def __init__(self, guard: Callable[[Fetch], Awaitable[Any]], **options: Any) -> None:
-        super().__init__(**options)
-        self._guard = guard
-        self._guarded: Any = None
-        self._has_adapted_providers = False
-
-    async def get_credentials(self) -> Any:
-        """Return the credentials, whose refreshes are guarded too; None if there are none."""
-        if not self._has_adapted_providers:  # not earlier: providers depend on the client's region
-            _adapt(self.get_component("credential_provider").providers)
-            self._has_adapted_providers = True
-        found = await self._guard(super().get_credentials)
-        if found is not self._guarded:
-            found.get_frozen_credentials = partial(self._guard, found.get_frozen_credentials)
-            self._guarded = found
-        return found
+_ROLE_SOURCES: Final = ("env", "container-role", "iam-role")
+"""The providers that the setting ``credential_source`` can name."""
 
 
-def _adapt(providers: list[Any]) -> list[Any]:
-    """Make these providers use `_start_process`, also for the source profile of a role."""
-    for provider in providers:
-        if isinstance(provider, AioProcessProvider):
-            provider._popen = _start_process
-        elif builder := getattr(provider, "_profile_provider_builder", None):
-            builder.providers = partial(_build_adapted, builder.providers)
-    return providers
+def limit_credential_process(session: Any, keeps_waiting: Callable[[], bool]) -> None:
+    """Call ``keeps_waiting`` when a process has run for `TIMEOUT_S`, and kill it on False.
+
+    The session then starts no further process: each waiting request would run it in turn.
+    """
+    has_given_up = False
+
+    class Process(subprocess.Popen[bytes]):
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            if has_given_up:
+                raise _too_late()
+            super().__init__(*arguments, **options)
+
+        def communicate(self, *_: Any, **__: Any) -> tuple[bytes, bytes]:
+            nonlocal has_given_up
+            with self:
+                try:
+                    with suppress(subprocess.TimeoutExpired):
+                        return super().communicate(timeout=TIMEOUT_S)
+                    if keeps_waiting():
+                        return super().communicate()
+                    has_given_up = True
+                    raise _too_late()
+                finally:
+                    if self.returncode is None:
+                        _kill_with_descendants(self.pid)
+
+    def process_provider(profile: str) -> Any:
+        return ProcessProvider(profile, lambda: session.full_config, popen=Process)
+
+    class SourceProfiles(ProfileProviderBuilder):  # type: ignore[misc]
+        def providers(self, profile_name: str, **options: Any) -> list[Any]:
+            defaults = super().providers(profile_name, **options)
+            return _replaced(defaults, process_provider(profile_name))
+
+    chain = session.get_component("credential_provider")
+    profile = session.get_config_variable("profile") or "default"
+    role_provider = AssumeRoleProvider(
+        load_config=lambda: session.full_config,
+        client_creator=session.create_client,
+        cache={},
+        profile_name=profile,
+        credential_sourcer=CanonicalNameCredentialSourcer(
+            [chain.get_provider(name) for name in _ROLE_SOURCES]
+        ),
+        profile_provider_builder=SourceProfiles(session, cache={}),
+    )
+    chain.providers = _replaced(chain.providers, process_provider(profile), role_provider)
 
 
-def _build_adapted(build: Callable[..., list[Any]], *arguments: Any, **options: Any) -> list[Any]:
-    return _adapt(build(*arguments, **options))
+def _replaced(providers: list[Any], *replacements: Any) -> list[Any]:
+    by_method = {provider.METHOD: provider for provider in replacements}
+    return [by_method.get(provider.METHOD, provider) for provider in providers]
 
 
-async def _start_process(*command: str, **options: Any) -> Any:
-    """Start a process that is killed if the wait for its output is cancelled."""
-    process: Any = await asyncio.create_subprocess_exec(*command, **options)
-    communicate = process.communicate
-
-    async def communicate_or_kill() -> Any:
-        try:
-            return await communicate()
-        finally:
-            if process.returncode is None:
-                _kill_with_descendants(process.pid)
-
-    process.communicate = communicate_or_kill
-    return process
+def _too_late() -> Any:
+    return CredentialRetrievalError(provider="credential_process", error_msg="it took too long")
 
 
 def _kill_with_descendants(pid: int) -> None:

@@ -207,7 +207,8 @@ def test_the_nightly_backup_goes_to_a_bucket(tmp_path, tmp_path_factory, monkeyp
         server.launch(machines.network.prefix(1))  # on the machine's loopback
         request.addfinalizer(server.kill)
         python = [*machines.network.prefix(1), sys.executable]
-        create = [*python, "-c", "import s3fs; s3fs.S3FileSystem().makedirs('nightly', True)"]
+        program = "from kvstore.backup.folders.s3 import Bucket; Bucket('nightly', '').call"
+        create = [*python, "-c", f"{program}('create_bucket')"]
         wait_for(lambda: subprocess.run(create).returncode == 0, "the bucket is created")
 
         place = "s3://nightly/ringkv"

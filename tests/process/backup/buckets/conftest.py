@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from contextlib import ExitStack, closing
 from uuid import uuid4
 
@@ -24,7 +23,6 @@ from tests.support.s3_server import (
 def server(tmp_path_factory, request):
     with running_s3(tmp_path_factory.mktemp("s3"), request.param) as found:
         yield found
-        gc.collect()  # otherwise finalizers of s3fs may run in the event loop of a later test
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -24,7 +23,7 @@ from tests.support.s3_server import (
     SECRET,
     S3Server,
 )
-from tests.support.waiting import WAIT_S, until
+from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [
     pytest.mark.long,
@@ -34,17 +33,17 @@ pytestmark = [
 ]
 
 PLAIN_404 = Response(404, b"404 page not found\n")
-CONDITIONS = {"If-Match", "If-None-Match"}
 DENIED = s3_error(403, "AccessDenied")
-
-
-def refuses_quoted_etags(proxy, request):
-    return "If-Match" in request.headers and s3_error(412, "PreconditionFailed")
+CREDENTIALS_TIMEOUT_S = "kvstore.backup.folders.s3_credentials.TIMEOUT_S"
+ROLE = "role_arn = arn:aws:iam::000000000000:role/r"
+ASSUMED_ROLE = f"""<AssumeRoleResponse><AssumeRoleResult><Credentials>
+<AccessKeyId>{KEY_ID}</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey><SessionToken/>
+<Expiration>2100-01-01T00:00:00Z</Expiration>
+</Credentials></AssumeRoleResult></AssumeRoleResponse>"""
 
 
 def lacks_optional_features(proxy, request):
-    needs_one = CONDITIONS & request.headers.keys() or "?uploads" in request.path
-    return needs_one and s3_error(501, "NotImplemented")
+    return "?uploads" in request.path and s3_error(501, "NotImplemented")
 
 
 def hides_absent_objects(proxy, request):
@@ -52,29 +51,13 @@ def hides_absent_objects(proxy, request):
     return DENIED if response.status == 404 else response
 
 
-def repeats_writes(proxy, request):
-    """Imitate a lost response to the first conditional write of each object."""
-    conditional = [each for each in proxy.requests if CONDITIONS & each.headers.keys()]
-    if [each for each in conditional if each.path == request.path] == [request]:
-        proxy.forward(request)
-
-
-@pytest.mark.parametrize(
-    ("behaviour", "takes_old_lock"),
-    [
-        (refuses_quoted_etags, False),
-        (lacks_optional_features, False),
-        (hides_absent_objects, True),
-        pytest.param(repeats_writes, True, marks=pytest.mark.longest),
-    ],
-)
-def test_backups_work_on_a_server_that(proxy, run, bucket, behaviour, takes_old_lock):
+@pytest.mark.parametrize("behaviour", [lacks_optional_features, hides_absent_objects])
+def test_backups_work_on_a_server_that(proxy, run, bucket, behaviour):
     proxy.intercept = lambda request: behaviour(proxy, request)
     for _ in range(2):
         run("backup --keep 1")
     names = list(bucket.names(""))
     assert sum(name.endswith(".backup") for name in names) == 1
-    assert ("lock" in names) == takes_old_lock
 
 
 def test_backup_and_restore_wait_for_the_end_of_an_outage(proxy, run, node_db, monkeypatch):
@@ -132,28 +115,52 @@ def test_an_upload_that_was_harmed_on_its_way_is_repeated(proxy, bucket, monkeyp
     assert bucket.read("delta") == b"content"
 
 
-def test_an_upload_that_s3fs_repeats_has_its_whole_body(proxy, bucket, monkeypatch):
-    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+@pytest.mark.parametrize("size", [7, 100_000])
+def test_an_upload_that_botocore_repeats_has_its_whole_body(proxy, bucket, size):
     failures = iter([s3_error(503, "SlowDown")])
     proxy.intercept = lambda _: next(failures, None)
-    bucket.call_once("put_object", "delta", Body=b"content")
-    assert [request.body for request in proxy.requests] == [b"content"] * 2
+    content = os.urandom(size)
+    bucket.call_once("put_object", "delta", Body=content)
+    assert [request.body for request in proxy.requests] == [content] * 2
 
 
-def test_the_settings_of_fsspec_apply(server, bucket, monkeypatch):
-    settings = {
-        "endpoint_url": server.https_endpoint,
-        "client_kwargs": {"verify": server.ca_bundle},
-        "config_kwargs": {"request_checksum_calculation": "when_supported"},
-    }
-    monkeypatch.setattr("fsspec.config.conf", {"s3": settings})
+def test_a_profile_can_have_all_settings(server, bucket, tmp_path, monkeypatch):
+    settings = f"""[profile other]
+        endpoint_url = {server.https_endpoint}
+        ca_bundle = {server.ca_bundle}
+        region = eu-west-1
+        aws_access_key_id = {KEY_ID}
+        aws_secret_access_key = {SECRET}
+    """
+    (tmp_path / "config").write_text(settings)
+    for name in ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_PROFILE", "other")
+    bucket.register("before-send.s3", lambda request, **_: check(request))
+
+    def check(request):
+        assert request.url.startswith(server.https_endpoint)
+        assert b"/eu-west-1/" in request.headers["Authorization"]
+
     content = bytes(range(256)) * 10_000
-    sent = []
-    bucket.register("before-send.s3", lambda request, **_: sent.append(request))
     bucket.call("put_object", "a", Body=content)
-    assert sent[0].url.startswith(server.https_endpoint)
-    assert "X-Amz-Trailer" in sent[0].headers
     assert bucket.read("a") == content
+
+
+def test_a_role_is_assumed_with_the_key_of_a_process(proxy, key_file, bucket, tmp_path):
+    def issue(request):
+        if b"Action=AssumeRole" in request.body:
+            assert "Credential=user/" in request.headers["Authorization"]
+            return Response(200, ASSUMED_ROLE.encode())
+
+    key_file.write_text(key_file.read_text().replace(KEY_ID, "user"))
+    source = "source_profile = user\nregion = us-east-1"
+    config = tmp_path / "config"
+    config.write_text(config.read_text().replace("]", f"]\n{ROLE}\n{source}\n[profile user]", 1))
+    proxy.intercept = issue
+    bucket.call("put_object", "a")
+    assert f"Credential={KEY_ID}/" in proxy.requests[-1].headers["Authorization"]
 
 
 @pytest.fixture
@@ -224,7 +231,7 @@ def test_a_hanging_credential_process_is_run_again(key_file, bucket, monkeypatch
         key_file.unlink()
         os.mkfifo(key_file)
         with open(key_file, "r+b", buffering=0):  # the process reads until this is closed
-            monkeypatch.setattr("kvstore.backup.folders.s3.CREDENTIALS_TIMEOUT_S", 3)
+            monkeypatch.setattr(CREDENTIALS_TIMEOUT_S, 3)
             watched.call("put_object", "b")
         assert "have not arrived within 3 s" in warnings[0]
         assert [*watched.names("")] == ["a", "b"]
@@ -234,41 +241,53 @@ def test_a_hanging_credential_process_is_run_again(key_file, bucket, monkeypatch
 def test_a_credential_process_and_its_child_end_with_the_deadline(
     key_file, tmp_path, monkeypatch, has_role
 ):
-    from kvstore.backup.folders.s3_credentials import GuardedSession
+    from botocore.exceptions import CredentialRetrievalError
+    from botocore.session import Session
 
-    started = []
-    start = asyncio.create_subprocess_exec
-
-    async def start_and_record(*command, **options):
-        started.append(await start(*command, **options))
-        return started[-1]
-
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", start_and_record)
+    from kvstore.backup.folders.s3_credentials import limit_credential_process
 
     def is_running(pid):
         with suppress(psutil.NoSuchProcess):
             return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
 
-    async def give_up(fetch):
-        fetching = asyncio.create_task(fetch())
-        await until(pids.read_text, "the process has started")
-        fetching.cancel()
-        await asyncio.wait([fetching])
-        await until(lambda: not any(map(is_running, pids.read_text().split())), "both have ended")
-        await started[0].wait()  # the event loop must reap it before it closes
+    def keeps_waiting():
+        wait_for(pids.read_text, "the process has started")
+        return False
 
     pids = tmp_path / "pids"
     pids.touch()
-    role = "role_arn = arn:aws:iam::000000000000:role/r\nsource_profile = user\n[profile user]\n"
-    # The output exceeds a pipe's capacity, so the ids appear only once it is being read.
-    script = f"head -c 1000000 /dev/zero; sleep {2 * WAIT_S} & echo $$ $! > {pids}; wait"
+    role = f"{ROLE}\nsource_profile = user\n[profile user]\n"
+    script = f"sleep {2 * WAIT_S} & echo $$ $! >> {pids}; wait"
     (tmp_path / "config").write_text(
         f"[default]\n{role if has_role else ''}credential_process = sh -c '{script}'\n"
     )
-    asyncio.run(GuardedSession(give_up).get_credentials())
+    monkeypatch.setattr(CREDENTIALS_TIMEOUT_S, 0.1)
+    session = Session()
+    limit_credential_process(session, keeps_waiting)
+    with pytest.raises(CredentialRetrievalError):
+        session.get_credentials()
+    wait_for(lambda: not any(map(is_running, pids.read_text().split())), "both have ended")
 
 
-@pytest.mark.parametrize("denied", ["?uploads", "uploadId=", "If-Match"])
+def test_the_first_login_may_take_longer_than_the_deadline(key_file, bucket, monkeypatch):
+    from kvstore.backup.folders.s3 import Bucket
+
+    def log_in(message):
+        warnings.append(message)
+        key_file.write_text(key)
+
+    warnings = []
+    key = key_file.read_text()
+    key_file.unlink()
+    os.mkfifo(key_file)
+    monkeypatch.setattr(CREDENTIALS_TIMEOUT_S, 0.1)
+    with closing(Bucket("backups", bucket.prefix, log_in)) as waiting:
+        waiting.call("put_object", "a")
+    (warning,) = warnings
+    assert warning.endswith("still waiting")
+
+
+@pytest.mark.parametrize("denied", ["?uploads", "uploadId="])
 def test_a_denied_optional_request_starts_no_new_login(proxy, bucket, new_folder, denied):
     bucket.call("create_multipart_upload", "pieces/" + 64 * "a")
     proxy.requests.clear()

@@ -61,7 +61,7 @@ def test_the_check_downloads_each_file_once(proxy, bucket, run, node_url, node_d
 
 
 def test_an_aborted_upload_is_repeated(proxy, bucket, node_url, node_db):
-    """Release 0.7 aborts unfinished uploads before it refuses the folder."""
+    """A lifecycle rule, for example, can abort an unfinished upload."""
 
     async def fail_and_stop():
         running = asyncio.create_task(rounds.writer.run())
