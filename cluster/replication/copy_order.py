@@ -6,6 +6,9 @@ older copies have priority, and the oldest always continues. The others pause an
 The number that continue follows the free space, so that a large disk still shares its fsyncs among
 many copies.
 
+If the oldest copy does not fit otherwise, it drops the younger ones. Until it ends, they then store
+nothing, not even the key log of a first page, which would take the same space again.
+
 The copies of a new member free nothing, so they never pause.
 """
 
@@ -61,14 +64,22 @@ class CopyOrder:
 
     def must_pause(self, slot: Slot, copy: Copy, older: int, now_ms: int) -> bool:
         """Return whether a copy must not fetch its next page; ``older`` is its `count_older`."""
+        if self.must_leave_room(slot):
+            return True
         if not self._may_pause(slot) or copy.counted_to is not None:
             return False
-        if older > 0 and next(iter(self.slots.values())).is_emptied:
-            return True  # the oldest needs the space that it has freed
         if copy.required_bytes and not self._disks.has_room(copy.required_bytes):
             return older > 0 or now_ms < self._freeing_until_ms
         size = max(copy.stored_bytes, copy.required_bytes)
         return older > 0 and not self._disks.has_room(SPACE_DIVISOR * older * size)
+
+    def must_leave_room(self, slot: Slot) -> bool:
+        """Return whether a copy must store nothing, because the oldest needs the space it freed."""
+        if not self._may_pause(slot):
+            return False
+        oldest = next(iter(self.slots.values()))
+        has_dropped_others = oldest.copy is not None and oldest.copy.has_dropped_others
+        return oldest is not slot and (oldest.is_emptied or has_dropped_others)
 
     def admits_first_page(self, slot: Slot, size: int) -> bool:
         """Return whether the older copies leave room for the records of a copy's first page."""
