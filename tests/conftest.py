@@ -111,11 +111,11 @@ def _logging_as_before():
 
 
 @pytest.fixture
-def short_logs(monkeypatch):
-    """Nodes in this process keep 256 to 320 entries of a key log, as during an upgrade."""
-    monkeypatch.setattr(
-        "kvstore.cluster.replication.retention.Retention.may_be_long", lambda *_: False
-    )
+def no_log_budget(monkeypatch):
+    """Nodes that start in this process cut each key log to about 300 entries, in the background."""
+    monkeypatch.setattr("kvstore.cluster.replication.retention.BUDGET_BYTES_DEFAULT", 0)
+    monkeypatch.setattr("kvstore.cluster.replication.retention.CLUSTER_ENTRIES_MIN", 0)
+    monkeypatch.setattr("kvstore.cluster.scheduling.key_logs.RETRY_MS", 0)
 
 
 @pytest.fixture

@@ -35,6 +35,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.wire.protocol import RouteQuery, Routes
 from tests.support.fake_cluster import FakeCluster
+from tests.support.key_logs import are_trimmed
 from tests.support.node_harness import HOST, running
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -207,13 +208,14 @@ def test_a_watch_resumes_after_more_changes_than_a_short_log_has(db: Client) -> 
         assert plain(take(watch, 400)) == [("put", f"{{long}}{n}", n) for n in range(400)]
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 def test_a_token_that_is_too_old_brings_a_reset_and_the_present_state(db: Client) -> None:
     with db.watch("a:") as watch:
         token = watch.token
     for number in range(400):
         db.put("a:hot", number)
     db.put("a:new", 1)
+    wait_for(lambda: are_trimmed(db._driver.transport._node), "the key log is trimmed")
     with db.watch("a:", resume=token) as watch:
         events = take(watch, 3)
         reset = next(event for event in events if event.type == "reset")
@@ -227,13 +229,14 @@ def test_a_token_that_is_too_old_brings_a_reset_and_the_present_state(db: Client
         assert plain(take(watch, 1)) == [("put", "a:hot", 400)]
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 @pytest.mark.long
 def test_a_rare_prefix_in_a_busy_slot_is_never_too_old(db: Client) -> None:
     """Other changes in the slot advance the position of the watch."""
     with db.watch("{t}rare") as watch:
         for number in range(1_000):
             db.put("{t}often", number)
+        wait_for(lambda: are_trimmed(db._driver.transport._node), "the key log is trimmed")
         assert nothing_more(watch)
         token = watch.token
     db.put("{t}rare", 1)

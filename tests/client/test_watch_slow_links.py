@@ -16,10 +16,12 @@ from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.client.watch.resets import FETCH_WAIT_S
 from kvstore.client.watch.session import BACKLOG_BYTES_MAX, HEARTBEAT_TIMEOUT_S
 from kvstore.node import watching
+from kvstore.node.node import Node
+from tests.support.key_logs import are_trimmed
 from tests.support.narrow_link import NarrowLink, narrow_link
 from tests.support.node_harness import HOST, running
 from tests.support.virtual_time import to_virtual_thread
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.long]
 
@@ -30,6 +32,7 @@ LONG_VALUE = bytes(900_000)
 class Site:
     """A node, a client beside it that writes, and a client that watches through the link."""
 
+    node: Node
     near: AsyncClient
     link: NarrowLink
     far: kvstore.Client | AsyncClient
@@ -54,9 +57,10 @@ class Site:
         return keys
 
     async def outdate(self, tags):
-        """Make the key logs of these tags too short for earlier tokens; needs `short_logs`."""
+        """Make the key logs of these tags too short for earlier tokens; needs `no_log_budget`."""
         for _ in range(400):
             await self.near.put_many({f"other{tag}": 0 for tag in tags})
+        await until(lambda: are_trimmed(self.node), "the key logs are trimmed")
 
 
 @pytest.fixture(params=["asyncio", "blocking"])
@@ -81,7 +85,7 @@ async def site(request, monkeypatch):
             far = await stack.enter_async_context(kvstore.connect_async(url, timeout=5))
         else:
             far = stack.enter_context(kvstore.connect(url, timeout=5))
-        yield Site(near, link, far)
+        yield Site(harness.node, near, link, far)
         assert harness.raised == []
 
 
@@ -194,7 +198,7 @@ async def test_a_value_that_never_gets_through_is_logged_and_arrives_after_the_r
     assert await keys_of(poll, 1) == ["k"]
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 async def test_a_long_value_is_fetched_after_a_reset(site):
     token = await site.token("{t}")
     await site.near.put("{t}long", LONG_VALUE)
@@ -204,7 +208,7 @@ async def test_a_long_value_is_fetched_after_a_reset(site):
     assert await keys_of(poll, 2) == ["", "{t}long"]
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 @pytest.mark.parametrize(("site", "slots"), [("blocking", 1), ("asyncio", 8)], indirect=["site"])
 async def test_the_keys_after_a_reset_get_through_a_link_that_keeps_breaking(site, slots):
     token = await site.token("")
@@ -217,7 +221,7 @@ async def test_the_keys_after_a_reset_get_through_a_link_that_keeps_breaking(sit
     assert sorted(await keys_of(poll, 1 + len(keys))) == ["", *sorted(keys)]
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 @pytest.mark.parametrize("site", ["asyncio"], indirect=True)
 async def test_a_cancelled_wait_does_not_restart_a_fetch(site):
     token = await site.token("{t}")

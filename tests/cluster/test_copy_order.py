@@ -7,7 +7,7 @@ from kvstore.cluster.replication.difference import stored_bytes
 from kvstore.cluster.replication.messages import Chunk, Establish
 from kvstore.storage.engine import Table
 from tests.cluster.test_continued_copies import small_sizes  # noqa: F401
-from tests.cluster.test_long_logs import write
+from tests.cluster.test_long_logs import trim, write
 from tests.simulation.planted import copies as planted_copies
 from tests.support.core_harness import MEMBERS, Cluster
 
@@ -15,28 +15,41 @@ SLOTS = 12
 KEYS = 60
 
 
-def cluster_with_outdated_member(slots, keys):
-    """Return a cluster in which node 3 is isolated, and needs a full copy of each slot."""
+def cluster_with_outdated_member(slots, keys, logged=0):
+    """Return a cluster in which node 3 is isolated, and needs a full copy of each slot.
+
+    Its key logs, and those of the copies, have ``logged`` entries more than a short one.
+    """
     c = Cluster(owners=[MEMBERS] * slots)
     for slot in range(slots):
         write(c, keys, slot=slot, keys=keys)
+        c.trim_log(1, slot)
+        write(c, logged, slot=slot)
     c.isolate(3)
     for slot in range(slots):
         write(c, 10, slot=slot)
+        trim(c, slot)
+        write(c, logged, slot=slot)
     c.drop(1, 3)
     return c
 
 
 def used_bytes(node):
-    return stored_bytes(node.engine.scan(Table.RECORDS, b"", b"\xff", limit=10_000), [])
+    tables = (Table.RECORDS, Table.LOG)
+    return stored_bytes(*(node.engine.scan(table, b"", b"\xff", limit=10_000) for table in tables))
 
 
-def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None, sent_ratio_max=1.5):
+def rows(node, number):
+    prefix = node.table.slots[number].prefix
+    return node.store.scan(prefix, b"", 1_000), node.store.log_entries(prefix, 0)
+
+
+def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None, sent_ratio_max=1.5, logged=0):
     """Let node 3 replace all its slots, and return the number of round trips.
 
     Its disk has room for ``room_slots`` more slots, and frees deleted records with a delay.
     """
-    c = cluster_with_outdated_member(SLOTS, KEYS)
+    c = cluster_with_outdated_member(SLOTS, KEYS, logged)
     node = c.nodes[3]
     size_bytes = used_bytes(node) * (SLOTS + room_slots) // SLOTS
     slots = [slot for slot in node.table.slots if slot.number != silent_slot]
@@ -45,6 +58,8 @@ def catch_up(*, room_slots, freeing_rounds=1, silent_slot=None, sent_ratio_max=1
     for rounds in range(1_000):
         finished.append(sum(slot.generation for slot in slots))
         if finished[-1] == len(slots):
+            for slot in slots:
+                assert rows(node, slot.number) == rows(c.nodes[1], slot.number)
             return rounds
         waste_bytes = (finished[-1] - finished[-freeing_rounds]) * size_bytes / (SLOTS + room_slots)
         node.table.set_full(full=False, spare_bytes=size_bytes - used_bytes(node) - waste_bytes)
@@ -79,6 +94,16 @@ def test_r11_a_silent_copy_does_not_hold_up_the_younger_ones():
 def test_r11_the_oldest_copy_drops_the_younger_ones_if_it_fits_only_alone(monkeypatch):
     monkeypatch.setattr(copy_order, "FREEING_MS", 500)
     catch_up(room_slots=1.2, sent_ratio_max=3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("logged", "room_slots"), [(20, 1.2), (50, 1.1), (50, 2)])
+def test_r11_the_key_logs_of_dropped_copies_leave_the_room_to_the_oldest(
+    logged, room_slots, monkeypatch
+):
+    """Otherwise they begin again at once, and the oldest never has room for its next page."""
+    monkeypatch.setattr(copy_order, "FREEING_MS", 500)
+    catch_up(room_slots=room_slots, logged=logged, sent_ratio_max=5)
 
 
 def replace_two_large_slots(*, room_slots, disk_shrinks):

@@ -10,7 +10,7 @@ from kvstore.cluster.replication.messages import Chunk
 from kvstore.cluster.replication.survivors import held_copy, plan_rescues
 from kvstore.node.views.health import Health
 from tests.cluster.test_continued_copies import exchange, lose_primary, small_sizes  # noqa: F401
-from tests.cluster.test_long_logs import assert_equal, miss, write
+from tests.cluster.test_long_logs import assert_equal, fall_behind, miss, write
 from tests.simulation.runtime.machines import SimClock
 from tests.simulation.runtime.process_loop import Universe
 from tests.support.core_harness import SLOT, Cluster
@@ -27,7 +27,7 @@ def behind(spare_bytes=HALF_THE_SLOT_BYTES):
     """Return a cluster in which node 3 has 100 keys, and needs a full copy."""
     c = Cluster()
     write(c, 100, keys=100)
-    miss(c, 20)
+    fall_behind(c, 20)
     set_spare(c, spare_bytes)
     return c
 
@@ -127,7 +127,7 @@ def test_r11_content_stays_if_the_copy_fits_beside_it():
 def test_r11_content_stays_if_the_copy_would_not_fit_without_it_either():
     c = Cluster()
     write(c, 10, keys=10)
-    miss(c, 100, keys=100)
+    fall_behind(c, 100, keys=100)
     set_spare(c, HALF_THE_SLOT_BYTES)
     assert_keeps_its_content(c)
 

@@ -26,6 +26,7 @@ from kvstore.cluster.operations import (
     Put,
 )
 from kvstore.cluster.replication.slot import Primary
+from tests.cluster.test_long_logs import count_reads
 from tests.support.core_harness import NO_VERSION, SLOT, ClientCall, Cluster
 
 if TYPE_CHECKING:
@@ -157,6 +158,7 @@ def test_r5_the_retries_of_a_batch_read_the_key_log_once(
 ) -> None:
     """Regression: after a takeover all operations are retries, and each one read the whole key
     log."""
+    monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_ENTRIES_MAX", 256)
     c = Cluster()
     asked = [c.incr(1, b"n", seen=NO_VERSION) for _ in range(100)]
     c.settle()
@@ -172,6 +174,21 @@ def test_r5_the_retries_of_a_batch_read_the_key_log_once(
     assert read.call_count == 1
     assert [each.answers[-1].value for each in (*asked, *new)] == [*range(1, 201)]  # type: ignore[union-attr]
     assert c.value(2, b"n") == 200
+
+
+def test_r5_the_retries_of_a_batch_read_a_long_key_log_once_and_then_their_own_entries(monkeypatch):
+    c = Cluster()
+    asked = [c.incr(1, b"n") for _ in range(100)]
+    c.settle()
+    c.depose(1)
+    reads = count_reads(c, 2, monkeypatch)
+    for each in asked:
+        c.submit(2, each, retry=True)
+    c.nodes[2].end_tick()
+    c.settle()
+    assert sum(reads) <= 2 * len(asked)
+    assert [each.answers[1].value for each in asked] == [*range(1, 101)]
+    assert c.value(2, b"n") == 100
 
 
 def test_r5_held_retries_that_fill_the_room_wait_for_the_new_ballot(

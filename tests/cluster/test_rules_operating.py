@@ -326,8 +326,9 @@ def test_r5_an_operation_from_before_the_key_log_is_not_executed_again() -> None
     c = Cluster()
     early = c.version(1)
     retried = c.incr(1, b"n", seen=early)
-    for number in range(400):
+    for number in range(10):
         c.put(1, b"k", number)
+    c.trim_log(1)
     c.settle()
     c.depose(1)
     c.retry(2, retried)

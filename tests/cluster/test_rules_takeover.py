@@ -344,8 +344,8 @@ def install_for(c: Cluster, peer: int) -> Install:
     return install
 
 
-@pytest.mark.parametrize("missed", [3, 400], ids=["from the key log", "a whole copy"])
-def test_r11_a_transfer_happens_at_once_or_not_at_all(missed: int) -> None:
+@pytest.mark.parametrize("needs_copy", [False, True], ids=["from the key log", "a whole copy"])
+def test_r11_a_transfer_happens_at_once_or_not_at_all(needs_copy: bool) -> None:
     seen = set()
     for keep in range(10):
         c = Cluster()
@@ -353,11 +353,16 @@ def test_r11_a_transfer_happens_at_once_or_not_at_all(missed: int) -> None:
         c.settle()
         c.isolate(3)
         c.delete(1, b"old")
-        write_past(c, 3, missed)
+        write_past(c, 3, 10)
+        if needs_copy:
+            c.trim_log(1)
+            c.settle()
+            c.drop(1, 3)
         before, after = (c.position(3), c.content(3)), (c.position(1), c.content(1))
         c.reconnect(3)
         c.deliver_all()
         assert (c.position(3), c.content(3)) == after
+        assert c.slot(3).generation == needs_copy
         c.crash(3, keep=keep)
         now = (c.position(3), c.content(3))
         assert now in (before, after)

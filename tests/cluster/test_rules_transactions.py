@@ -111,6 +111,14 @@ class Slots(Cluster):
         self.settle()
         return asked
 
+    def write(self, op):
+        """Like `run`, but from a client that knows the position of the slot."""
+        number = slot_of(first_key(op), 3)
+        at = self.leader(number)
+        asked = self.first(at, self.new(op, slot=number, seen=self.version(at, number)))
+        self.settle()
+        return asked
+
     def transact(self, *writes):
         return self.run(Atomic(list(writes), across_slots=True))
 
@@ -268,7 +276,7 @@ def test_r5_more_retried_batches_than_the_limit_of_ids_commit(c, monkeypatch, vo
 def test_r5_with_slow_disks_a_batch_gets_a_newer_position_if_the_log_reaches_back_to_it(
     c, monkeypatch, in_flight, kind
 ):
-    monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_ENTRIES_MAX", 2)
+    monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_ENTRIES_MAX", 1)
     monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_EVICTION_STEP", 1)
     for node in c.ids:
         c.nodes[1].table.speeds.learn(node, SpeedReport(sync_ms=512))
@@ -276,12 +284,25 @@ def test_r5_with_slow_disks_a_batch_gets_a_newer_position_if_the_log_reaches_bac
     for number in range(5):
         c.put(1, A, number)
         c.settle()
-    for number in range(in_flight):
+    for number in range(in_flight - 1):
         c.put(1, A, number)
+    c.trim_log(1)
     assert len(c.log(1)) == 3
     asked = c.ask(1, Atomic([put(A, 1), put(B, 1)], across_slots=True), seen=seen)
     c.settle()
     assert type(asked.answer) is kind
+
+
+def test_r5_with_slow_disks_an_old_position_suffices_while_the_long_log_reaches_back_to_it(c):
+    for node in c.ids:
+        c.nodes[1].table.speeds.learn(node, SpeedReport(sync_ms=512))
+    seen = c.version(1)
+    for number in range(10):
+        c.put(1, A, number)
+    c.settle()
+    asked = c.ask(1, Atomic([put(A, 1), put(B, 1)], across_slots=True), seen=seen)
+    c.settle()
+    assert type(asked.answer) is Done
 
 
 def test_r22_no_key_is_locked_for_a_participant_without_a_primary(c):
@@ -406,6 +427,8 @@ def test_r24_batches_that_lock_each_others_keys_both_commit_without_a_timer(c):
 @pytest.mark.parametrize("in_order_max", [0, 2, 3])
 def test_r24_batches_need_no_timer_in_any_order_of_steps(in_order_max, monkeypatch):
     monkeypatch.setattr(coordinator, "IN_ORDER_SLOTS_MAX", in_order_max)
+    # The clients know no position, so their first attempts must be within a short log (R5).
+    monkeypatch.setattr("kvstore.cluster.replication.key_log.KEY_LOG_ENTRIES_MAX", 256)
     for seed in range(15):
         c, rng = Slots(), Random(seed)
         c.stop(Lock, Vote, Finish)

@@ -19,7 +19,7 @@ from kvstore.cluster.operations import (
 )
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import record_version
-from kvstore.cluster.replication import key_log, validation
+from kvstore.cluster.replication import validation
 from kvstore.cluster.replication.messages import Confirmed
 from kvstore.cluster.replication.scan import position_of
 from kvstore.cluster.replication.steps import Lock
@@ -91,14 +91,24 @@ def test_a_new_ballot_leaves_doubt(c, seats):
     assert (answer.is_unchanged, answer.positions) == (False, positions(c, [0]))
 
 
-def test_a_trimmed_log_leaves_doubt(monkeypatch, seats):
-    monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 3)
-    monkeypatch.setattr(key_log, "KEY_LOG_EVICTION_STEP", 1)
-    c = Slots()
+def test_a_trimmed_log_leaves_doubt(c, seats):
     since = positions(c)
-    for value in range(6):
-        c.run(put(A, value))
+    for value in range(10):
+        c.put(1, A, value)
+    c.trim_log(1)
+    c.settle()
     assert not validate(c, 0, since, **seats).is_unchanged
+
+
+@pytest.mark.parametrize("has_change", [False, True])
+def test_the_old_part_of_a_long_log_validates_a_range_but_no_keys(c, has_change):
+    """It is cheaper to read the keys again."""
+    since = positions(c)
+    for key in SEATS[:1] * has_change + [A] * 10:
+        c.put(1, key, 1)
+    c.settle()
+    assert validate(c, 0, since, prefix=b"seat:").is_unchanged != has_change
+    assert not validate(c, 0, since, keys=SEATS).is_unchanged
 
 
 def test_an_unreadable_log_leaves_doubt(monkeypatch, seats):
@@ -125,7 +135,7 @@ def test_long_logs_are_read_in_steps(monkeypatch, has_change):
     c = Slots(ONE_PRIMARY)
     since = positions(c)
     for key in [A, B] * 10 + SEATS[1:2] * has_change:
-        c.run(put(key, 1))
+        c.write(put(key, 1))
     steps = 0
     while since:
         answer = validate(c, min(since), since, prefix=b"seat:")
@@ -210,10 +220,10 @@ def test_other_slots_of_the_same_primary_need_a_confirmation():
 def test_a_long_log_of_the_home_is_validated_under_locks(c, monkeypatch):
     batch = booking(c, put(A, 1), slots=[0])
     for value in range(10):
-        c.run(put(A, value))
+        c.write(put(A, value))
     with monkeypatch.context() as patch:
         patch.setattr(validation, "STEP_BYTES", 50)
-        asked = c.run(batch)
+        asked = c.write(batch)
     assert asked.answer is None
     validate_requested(c)()
     assert type(asked.answer) is Done

@@ -8,11 +8,9 @@ import msgpack
 import msgspec
 import pytest
 
-from kvstore.cluster.limits import KEY_LOG_ENTRIES_MAX
 from kvstore.cluster.operations import Atomic, Delete, Put
 from kvstore.cluster.records import decode_record, unpack_version
 from kvstore.cluster.replication import watches
-from kvstore.cluster.replication.key_log import KEY_LOG_EVICTION_STEP
 from kvstore.cluster.replication.messages import Accept, Ack
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
 from kvstore.cluster.replication.watches import SUPERSEDED
@@ -24,7 +22,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.messages import Change
 
 STARTED, MORE, TOO_OLD, MOVED = WatchState
-LOG_REACH = KEY_LOG_ENTRIES_MAX + KEY_LOG_EVICTION_STEP
 
 
 class Watcher:
@@ -199,16 +196,16 @@ def test_a_primary_that_reaches_no_quorum_sends_its_watchers_away() -> None:
 
 def test_a_position_before_the_key_log_is_too_old() -> None:
     c = Cluster()
-    for number in range(LOG_REACH + 1):
+    for number in range(10):
         c.put(1, b"a", number)
+    c.trim_log(1)
     c.settle()
-    newest = LOG_REACH + 1
-    assert c.slot(1).log_begin == KEY_LOG_EVICTION_STEP + 1
-    assert Watcher(c, 1, KEY_LOG_EVICTION_STEP - 1).take_events() == [(TOO_OLD, newest)]
-    assert (
-        len(Watcher(c, 1, KEY_LOG_EVICTION_STEP).take_events())
-        == newest - KEY_LOG_EVICTION_STEP + 1
-    )
+    newest = 11
+    assert c.slot(1).log_begin == 5
+    assert Watcher(c, 1, 3).take_events() == [(TOO_OLD, newest)]
+    *changes, started = Watcher(c, 1, 4).take_events()
+    assert [sequence for sequence, _ in changes] == [*range(5, newest + 1)]
+    assert started == (STARTED, newest)
     assert Watcher(c, 1, newest).take_events() == [(STARTED, newest)]
 
 

@@ -31,6 +31,7 @@ from kvstore.wire.protocol import RouteQuery, Routes
 from tests.support.cluster_harness import running_cluster
 from tests.support.fake_node import FakeNode, FakeWatching
 from tests.support.http_harness import serving
+from tests.support.key_logs import are_trimmed
 from tests.support.narrow_link import narrow_link
 from tests.support.node_harness import SLOT_COUNT, Harness, running
 from tests.support.task_failures import fail_task
@@ -143,13 +144,14 @@ async def test_changes_come_as_json_with_an_id_that_resumes() -> None:
         assert harness.raised == []
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 async def test_an_id_that_is_too_old_brings_the_present_state_first() -> None:
     async with running() as harness, harness.client() as good:
         async with stream(harness, "k") as events:
             token = (await events.message()).id
         for _ in range(4):
             await good.ask([Put(b"k", VALUE) for _ in range(100)])
+        await until(lambda: are_trimmed(harness.node), "the key log is trimmed")
         async with stream(harness, "k", token) as events:
             await events.message()
             (reset, put), _ = await events.changes(2)
@@ -159,7 +161,7 @@ async def test_an_id_that_is_too_old_brings_the_present_state_first() -> None:
 
 @pytest.mark.parametrize("kept_bytes", [1_000, 1_000_000])
 @pytest.mark.parametrize("prefix", [b"{t}", b""])
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -> None:
     """Whichever id of the reset a stream comes with, it gets the reset and all keys."""
     monkeypatch.setattr(shared_watch, "BUFFER_BYTES_MAX", kept_bytes)
@@ -187,6 +189,7 @@ async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -
             old = (await events.message()).id
         for _ in range(4):
             await good.ask([Put(key.encode(), VALUE) for key in keys * 3])
+        await until(lambda: are_trimmed(harness.node), "the key log is trimmed")
         quick, slow = join(old), join(old)
         assert (await read(slow, 2))[0] == ["reset", keys[0]]
         _, inside = await read(quick, 20)
@@ -201,7 +204,7 @@ async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -
             assert rest == keys[1:]
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) -> None:
     """The node loses its watchers of a slot, as in a failover, and they come back too late."""
     monkeypatch.setattr(WatchSession, "_on_changed", lambda *_: None)
@@ -209,6 +212,7 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
         await first.message()
         for _ in range(4):
             await good.ask([Put(b"{t}old", VALUE) for _ in range(100)])
+        await until(lambda: are_trimmed(harness.node), "the key log is trimmed")
         lost = WatchSession._on_arrivals
 
         def lose_once(session, arrivals):
@@ -225,7 +229,7 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
             assert (await second.changes(1))[0][0]["key"] == "{t}new"
 
 
-@pytest.mark.usefixtures("short_logs")
+@pytest.mark.usefixtures("no_log_budget")
 async def test_a_state_that_takes_long_to_fetch_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_watch, "IDLE_WAKE_S", 0.01)
     monkeypatch.setattr(shared_watch, "BATCH_DELAY_S", 0.01)
@@ -234,6 +238,7 @@ async def test_a_state_that_takes_long_to_fetch_arrives(monkeypatch: pytest.Monk
             token = (await events.message()).id
         for _ in range(4):
             await good.ask([Put(b"k", VALUE) for _ in range(100)])
+        await until(lambda: are_trimmed(harness.node), "the key log is trimmed")
         submit = harness.node.submit
 
         async def slowly(*arguments: Any) -> Response:

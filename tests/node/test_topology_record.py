@@ -59,7 +59,6 @@ async def replace(slot: Slot) -> bool:
     return await record.replace(topology, READ, 100)
 
 
-@pytest.mark.usefixtures("short_logs")
 async def test_a_document_older_than_the_key_log_can_be_replaced() -> None:
     slot = Slot(Stale(NEWER), Done(NEWER))
     assert await replace(slot)

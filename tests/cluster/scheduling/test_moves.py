@@ -252,16 +252,21 @@ def test_a_slow_copy_is_not_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert c.nodes[1].table.moves.throttle.spent_total < 1.5 * 3 * 1_100
 
 
-def test_members_that_fell_behind_are_not_throttled() -> None:
+@pytest.mark.parametrize("needs_copy", [False, True])
+def test_members_that_fell_behind_are_not_throttled(needs_copy: bool) -> None:
     c = Cluster(ids=IDS)
     c.want(MEMBERS)
     c.isolate(3)
     for number in range(400):
         c.put(1, b"%d" % number, 1)
+    if needs_copy:
+        c.trim_log(1)
     c.settle()
+    c.drop(1, 3)
     c.nodes[1].table.moves.throttle.set_rate(1)
     c.reconnect(3)
     c.calm_down()
+    assert c.slot(3).generation == needs_copy
     assert c.content(3) == c.content(1)
 
 

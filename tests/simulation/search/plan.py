@@ -77,7 +77,7 @@ BYTES_A_JOB = 500_000
 
 LATER_SHARE = 0.15
 CROWDED_SHARE = 0.15
-LONG_LOGS_SHARE = 0.75
+ROOMY_LOGS_SHARE = 0.75
 LATER_FAULTS_A_ROUND = 1.0
 
 CHAOS_S = (8.0, 15.0, 15.0, 40.0)
@@ -191,8 +191,8 @@ class Knobs(NamedTuple):
     scrub_bytes_per_s: int
     crowded: bool
     """One write at a time fills a slot, and clients have no credit for retries."""
-    long_logs: bool = True
-    """Without them, logs stay short as during an upgrade (R20)."""
+    tight_logs: bool = False
+    """Writes trim a long log as soon as it is longer than a short one (R20)."""
     log_entries_min: int = 0
     """Of all slots together."""
     log_bytes: int = 0
@@ -299,7 +299,7 @@ def draw_plan(seed: int) -> Plan:
     logs = rng_of(seed, "key logs")
     knobs = plan.knobs._replace(
         crowded=plan.knobs.crowded or "deafclient" in kinds,
-        long_logs=logs.random() < LONG_LOGS_SHARE,
+        tight_logs=logs.random() >= ROOMY_LOGS_SHARE,
         log_entries_min=logs.choice((0, 0, 100)),
         log_bytes=logs.choice((0, 2_000, 1 << 20, 1 << 20)),
         log_minutes=logs.choice((0, 0.05, 10, 10)),

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.cluster.ballot import NO_POSITION, Ballot
-from kvstore.cluster.replication import key_log, transfer, writes
+from kvstore.cluster.replication import key_log, retention, transfer, writes
 from kvstore.cluster.replication.messages import Accept, Ask, Chunk, Drop, Fetch, Willing
 from kvstore.cluster.replication.resending import SEND_AGAIN_MS
 from kvstore.cluster.replication.slot_config import SlotConfig
@@ -32,7 +32,8 @@ KEYS = tuple(b"key-%d" % n for n in range(7))
 def everything_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 1)
     monkeypatch.setattr(transfer, "PAGE_BYTES", 1)
-    monkeypatch.setattr(key_log, "KEY_LOG_EVICTION_STEP", 1)
+    monkeypatch.setattr(key_log, "LOG_PAGE_BYTES", 1)
+    monkeypatch.setattr(retention, "SLOT_ENTRIES_MAX", 1)
     monkeypatch.setattr(random_walk, "KEYS", KEYS)
 
 
@@ -82,6 +83,7 @@ def copying_the_log() -> Cluster:
     c.isolate(3)
     for key in KEYS[:4]:
         c.put(1, key, 1)
+    c.trim_log(1)
     c.settle()
     c.drop(1, 3)
     c.reconnect(3)
@@ -100,7 +102,7 @@ def copying_the_log() -> Cluster:
     c.deliver(1, 3, Chunk)
     copy = c.slot(3).copy
     assert copy is not None
-    assert copy.logged == 1
+    assert copy.logged == c.slot(1).log_begin
     return c
 
 
@@ -108,7 +110,7 @@ def test_a_late_page_of_the_key_log_leaves_no_hole() -> None:
     c = copying_the_log()
     at = c.position(1)
     newest = c.nodes[1].store.log_entries(c.slot(1).prefix, at.sequence - 1)
-    assert at.sequence > 2
+    assert at.sequence > c.slot(3).copy.logged + 1
     c.inject(1, 3, Chunk(SLOT, at.established, None, at.sequence, b"", [], True, newest))
     c.settle()
     assert c.content(3) == c.content(1)

@@ -25,6 +25,12 @@ pytestmark = pytest.mark.long
 PLANTED_SEEDS_MAX = 300
 
 
+@pytest.fixture(autouse=True)
+def logs_keep_everything(monkeypatch):
+    """The walk compares what the watchers heard with the key log."""
+    monkeypatch.setattr("kvstore.cluster.replication.retention.SLOT_ENTRIES_MAX", 1 << 40)
+
+
 def walk(seeds: range) -> None:
     for seed in seeds:
         WatchedWorld(seed).run()

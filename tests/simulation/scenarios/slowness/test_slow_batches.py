@@ -3,21 +3,22 @@
 import pytest
 
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.replication import key_log, retention
+from kvstore.cluster.replication import retention
 from tests.simulation.runtime.calm_cluster import CalmCluster
+from tests.support.key_logs import lower_limits
 
 SLOTS = 4
 
 
 @pytest.mark.long
 def test_r5_a_new_client_commits_after_the_logs_were_trimmed(monkeypatch):
-    monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 16)
-    monkeypatch.setattr(key_log, "KEY_LOG_EVICTION_STEP", 4)
-    monkeypatch.setattr(retention.Retention, "may_be_long", lambda *_: False)
+    lower_limits(monkeypatch, short_entries=16, step=4)
+    monkeypatch.setattr(retention, "SLOT_ENTRIES_MAX", 16)
     cluster = CalmCluster(SLOTS)
     keys = {slot_of(key.encode(), SLOTS): key for key in map(str, range(50))}
-    for value in range(25):
+    for value in range(40):
         cluster.call(cluster.caller.client.batch(dict.fromkeys(keys.values(), value)))
+        cluster.pass_time(0.05)
     for machine in cluster.machines:
         machine.disk.lasting_sync_s = 2.0
     cluster.call(cluster.caller.client.put("measured", 1))

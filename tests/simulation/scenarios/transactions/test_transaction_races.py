@@ -3,11 +3,11 @@
 import pytest
 
 from kvstore.cluster.operations import PRESENT, Atomic, Check, Conflict, Done
-from kvstore.cluster.replication import key_log
 from kvstore.cluster.replication.steps import Finish
 from tests.cluster.test_rules_transactions import A, B, C, Slots, put
 from tests.simulation.runtime.held_steps import TransactingCluster
 from tests.support.core_harness import ClientCall
+from tests.support.key_logs import lower_limits
 
 
 def with_one_of_two_votes():
@@ -76,15 +76,15 @@ def test_a_key_that_expires_after_the_vote_is_still_written():
 
 
 def test_a_decision_outlasts_other_participants_and_the_key_log(monkeypatch):
-    monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 3)
-    monkeypatch.setattr(key_log, "KEY_LOG_EVICTION_STEP", 1)
+    lower_limits(monkeypatch, short_entries=3, step=1)
     c = Slots()
     c.unfinished(put(A, 1), put(B, 1), put(C, 1))
     c.stopped = ()
     c.inject(*c.kept.pop(0))
     c.stopped = (Finish,)
     for value in range(5):
-        c.run(put(A, value))
+        c.write(put(A, value))
+    c.trim_log(1)
     c.wait(700)
     c.kept.clear()
     c.stop()
