@@ -7,6 +7,7 @@ import pytest
 
 import kvstore
 from kvstore import recipes
+from kvstore.recipes.clock import boot_time
 from tests.support.waiting import wait_for
 
 Mixed = Enum("Mixed", {"REPORT": "report"}, type=str)
@@ -60,12 +61,31 @@ def test_jobs_under_the_former_spelling_are_taken_first(db, name):
     assert queue.waiting() == 0
 
 
-def test_a_waiting_worker_gets_a_job_under_the_former_spelling(db):
-    def put_later():
-        wait_for(lambda: db.mapping("queue:{report}:idle-place:"), "the worker waits")
-        recipes.queue(db, "Mixed.REPORT").put("old")
+def test_workers_search_an_empty_former_spelling_only_once_an_hour(db, monkeypatch):
+    queue, former = recipes.queue(db, Mixed.REPORT), recipes.queue(db, "Mixed.REPORT")
+    former.put("drained")
+    queue.take(timeout=0).done()
+    with pytest.raises(recipes.NotAcquired):
+        queue.take(timeout=0)
+    former.put("restored")
+    with pytest.raises(recipes.NotAcquired):
+        queue.take(timeout=0)
+    monkeypatch.setattr("kvstore.recipes.sync.queue.boot_time", lambda: boot_time() + 3_600)
+    with queue.take(timeout=0) as job:
+        assert job.value == "restored"
 
-    producer = threading.Thread(target=put_later)
+
+@pytest.mark.long
+def test_a_waiting_worker_gets_a_retried_job_under_the_former_spelling(db):
+    former = recipes.queue(db, "Mixed.REPORT", attempts=1)
+    former.put("old")
+    former.take().fail("no paper")
+
+    def retry_later():
+        wait_for(lambda: db.mapping("queue:{report}:idle-place:"), "the worker waits")
+        next(recipes.queue(db, Mixed.REPORT).failed()).retry()
+
+    producer = threading.Thread(target=retry_later)
     producer.start()
     with recipes.queue(db, Mixed.REPORT).take() as job:
         assert job.value == "old"
