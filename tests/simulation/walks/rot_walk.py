@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.records import is_intact
 from kvstore.storage.engine import Table
+from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.walks.busy_walk import BusyWorld
 from tests.simulation.walks.random_walk import SLOT, SimNode
 
@@ -43,10 +44,31 @@ class RottingWorld(BusyWorld):
             for each in self.nodes:  # the undamaged copies, and the last repair, are durable
                 each.end_tick()
                 each.sync()
-            batch = node.engine.batch()
-            batch.put(Table.RECORDS, self.slot(node).prefix + key, flipped)
-            node.engine.write(batch)
-            node.engine.sync()
+            self.last_rot = node, key, record
+            self.overwrite(node, key, flipped)
+
+    def overwrite(self, node: SimNode, key: bytes, record: bytes) -> None:
+        batch = node.engine.batch()
+        batch.put(Table.RECORDS, self.slot(node).prefix + key, record)
+        node.engine.write(batch)
+        node.engine.sync()
+
+    def heal(self) -> None:
+        """Undo the damage in the one case that needs an operator (`docs/operate/storage.md`).
+
+        That is a damaged copy so far ahead that all others need a full copy of it.
+        """
+        try:
+            super().heal()
+        except Violation as violation:
+            if not (self.rotted and str(violation).startswith("does not heal")):
+                raise
+            node, key, record = self.last_rot
+            others = [self.slot(other).sequence for other in self.nodes if other is not node]
+            if not self.is_rotten(node) or max(others) >= self.slot(node).log_begin:
+                raise
+            self.overwrite(node, key, record)
+            super().heal()
 
     def slot(self, node: SimNode) -> Slot:
         slot = node.table.slots[SLOT]
