@@ -10,21 +10,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
-from typing import Annotated, Any, Literal, get_args, get_origin
+from typing import Any, get_args
 
 import msgspec
 
 from kvstore.values.typed.classes import (
+    bare,
     class_of,
     fields_of,
     is_array,
     is_record,
+    is_root_model,
     is_union,
-    resolved,
+    known_names,
+    tags_of,
     walk,
 )
 from kvstore.values.typed.comparing import encoded
-from kvstore.values.typed.libraries import MISFITS
+from kvstore.values.typed.errors import MISFITS
 
 Projection = Callable[[Any, Any], Any]
 """Takes the plain forms of a value and of what was stored, and returns the first one projected.
@@ -47,16 +50,14 @@ def is_unchanged(value: Any, packed: bytes, project: Projection | None) -> bool:
 
 def projection(kind: Any) -> Projection | None:
     """Return the projection for an annotation; None if its forms are compared as they are."""
-    kind = resolved(kind)
+    kind = bare(kind)
     cls = class_of(kind)
     arguments = get_args(kind)
     if not any(map(is_record, walk(kind))):
         return None
-    if cls is Annotated:
-        return projection(arguments[0])
     if is_union(kind):
-        return _of_union([resolved(member) for member in arguments if member is not type(None)])
-    if getattr(cls, "__pydantic_root_model__", False):
+        return _of_union([bare(member) for member in arguments if member is not type(None)])
+    if is_root_model(cls):
         return projection(fields_of(kind)[0].kind)
     if _is_stored_as_map(kind):
         return _Record(kind).project
@@ -73,8 +74,7 @@ def _lazy(kind: Any) -> Callable[[], Projection]:
 
 
 def _is_stored_as_map(kind: Any) -> bool:
-    is_root = getattr(kind, "__pydantic_root_model__", False)
-    return is_record(kind) and not is_root and not is_array(class_of(kind))
+    return is_record(kind) and not is_root_model(kind) and not is_array(class_of(kind))
 
 
 def _project_list(item: Callable[[], Projection], form: Any, stored: Any) -> Any:
@@ -92,15 +92,15 @@ class _Record:
         kinds = {field.stored_name: field.kind for field in fields_of(kind)}
         self._names = frozenset(kinds)
         self._nested = [(n, _lazy(k)) for n, k in kinds.items() if any(map(is_record, walk(k)))]
-        self._tags = [
-            (name, [getattr(choice, "value", choice) for choice in get_args(field)])
-            for name, field in kinds.items()
-            if get_origin(field) is Literal
-        ]
+        self._keys = {key: name for key, name in known_names(kind).items() if name in kinds}
+        self._tags = [*tags_of(kind).items()]
 
     def project(self, form: Any, stored: Any) -> Any:
-        names = self._names
-        projected = {name: form[name] if name in names else item for name, item in stored.items()}
+        keys = self._keys
+        projected = {
+            key: form[keys[key]] if key in keys else form.get(key, item)
+            for key, item in stored.items()
+        }
         for name, nested in self._nested:
             if name in stored:
                 projected[name] = nested()(form[name], stored[name])
