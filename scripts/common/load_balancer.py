@@ -112,7 +112,7 @@ def _whole_nginx_file(text: str) -> str:
     return (
         "daemon off; worker_processes 2; pid pid; error_log stderr;\n"
         f"events {{ worker_connections {NGINX_CONNECTIONS}; }}\n"
-        f"http {{ access_log off; {paths}\n{text}}}\n"
+        f"http {{ access_log access.log; {paths}\n{text}}}\n"
     )
 
 

@@ -157,6 +157,52 @@ def test_curl_uploads_from_a_pipe_at_any_size(cluster, ports, db, name):
         assert db.get("piped") == value
 
 
+def edited(name, folder, old, new):
+    """Return a proxy's file with one change."""
+    text = FILES[name].read_text()
+    assert old in text
+    file = folder / FILES[name].name
+    file.write_text(text.replace(old, new, 1))
+    return file
+
+
+@pytest.mark.parametrize(
+    ("rule", "statuses"),
+    [
+        ("deny all;", [403, 403, 403, 403]),
+        ("auth_basic store; auth_basic_user_file /dev/null;", [401, 401, 401, 401]),
+        ("limit_except GET { deny all; }", [200, 403, 403, 403]),
+    ],
+)
+def test_an_access_rule_of_nginx_covers_all_methods(cluster, db, tmp_path, rule, statuses):
+    db.put("guarded", b"kept")
+    file = edited("nginx", tmp_path, "location / {", "location / { " + rule)
+    with load_balancer("nginx", cluster, file) as port, closing(Caller(cluster, port)) as caller:
+        methods = "GET", "POST", "PUT", "DELETE"
+        assert [caller.attempt(method, "/v1/kv/guarded")[0] for method in methods] == statuses
+    assert db.get("guarded") == b"kept"
+
+
+def test_nginx_logs_no_keys_of_requests_that_it_serves(cluster):
+    with load_balancer("nginx", cluster) as port, closing(Caller(cluster, port)) as caller:
+        for method in "PUT", "GET", "HEAD", "DELETE":
+            caller.ask(method, "/v1/kv/private?timeout=60").read()
+    folder = cluster.directory / f"nginx-{port}"
+    assert "private" not in (folder / "access.log").read_text() + (folder / "log").read_text()
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_callers_use_a_name_that_no_node_has(cluster, name, tmp_path):
+    file = FILES[name]
+    if name == "haproxy":  # the default from 3.3 on, which our own setting must override
+        default = "default-server sni req.hdr(host),field(1,:)\n"
+        file = edited(name, tmp_path, "default-server ", default + "default-server ")
+    with load_balancer(name, cluster, file) as port, closing(Caller(cluster, port)) as caller:
+        host = {"Host": "store.example.org"}
+        assert caller.attempt("PUT", f"/v1/kv/named-{name}", b"x", host)[0] == 201
+        assert caller.attempt("GET", f"/v1/kv/named-{name}", None, host)[:2] == (200, b"x")
+
+
 def test_a_rolling_restart_fails_no_request_and_repeats_none(cluster, ports):
     def write(caller, name, number):
         key = f"/v1/kv/rolling-{name}"
@@ -235,7 +281,8 @@ def test_only_the_excess_is_refused_and_transfers_do_not_count(cluster, db, name
 
         uploads = [connect() for _ in range(6)]
         for number, upload in enumerate(uploads):
-            stack.enter_context(connect().ask("GET", "/v1/watch?prefix=none"))
+            empty = {"Content-Length": "0"}  # as Java's HttpClient sends it
+            stack.enter_context(connect().ask("GET", "/v1/watch?prefix=none", **empty))
             stack.enter_context(connect().ask("GET", "/v1/kv/download?timeout=60"))
             length = {"Content-Length": "200000"}
             upload.request("PUT", f"/v1/kv/up{number}?timeout=60", b"x", upload.login | length)
