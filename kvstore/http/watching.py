@@ -14,8 +14,8 @@ started    ``{}``: the watch has begun; its id resumes even if nothing ever happ
 end        ``{"detail": ...}``: the node ends the stream; connect again with the last id
 ========== ==============================================================================
 
-A quiet stream gets messages with an ``id`` and no data. `EventSource` takes over such an id, and
-dispatches no event (HTML standard, 9.2.6).
+A quiet stream gets messages with a newer ``id`` and an empty array. They need that data, because
+many libraries ignore the ``id`` of a message without any.
 
 A "reset" among the changes has ``slots``: forget the keys of these slots, their present state
 follows. A "corrupt" one has a ``detail`` that names its key: the stored value cannot be decoded.

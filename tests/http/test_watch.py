@@ -462,16 +462,8 @@ async def test_a_watch_that_falls_back_to_its_seed_reaches_its_own_node(tmp_path
     assert isinstance(answer, Routes)
 
 
-async def next_block(events: Stream) -> bytes:
-    """Return the next message as it was sent, and skip comments."""
-    while True:
-        block = await events.response.content.readuntil(b"\n\n")
-        if not block.startswith(b":"):
-            return block
-
-
 @pytest.mark.parametrize("stops", [False, True])
-async def test_a_quiet_stream_gets_a_newer_id_without_data(stops: bool) -> None:
+async def test_a_quiet_stream_gets_a_newer_id_with_no_changes(stops: bool) -> None:
     async with running() as harness, harness.client() as good, serving(view=harness.node) as http:
         at_http = cast("Harness", SimpleNamespace(http_port=http.port))
         async with stream(at_http, "{a}quiet") as events:
@@ -480,10 +472,9 @@ async def test_a_quiet_stream_gets_a_newer_id_without_data(stops: bool) -> None:
             if stops:
                 await asyncio.sleep(shared_watch.PROGRESS_S / 2)  # in virtual time
                 http.app.end_watches()
-            async with asyncio.timeout(WAIT_S):
-                name, token = (await next_block(events)).decode().split()
-            assert name == "id:"
-            assert token != started.id
+            event, token, changes = await events.message()
+            assert (event, changes) == ("", [])
+            assert token not in ("", started.id)
             assert not any(each._buffer for each in http.app.context.watches)
         await good.ask([Put(b"{a}quiet", VALUE)])
         async with stream(harness, "{a}quiet", token) as resumed:
