@@ -138,7 +138,7 @@ def _metrics(_context: object, _option: object, pairs: tuple[str, ...]) -> dict[
     "--include",
     multiple=True,
     metavar="PATTERN",
-    help="Publish these anyway, such as .git or .cache/huggingface.",
+    help="Publish these anyway, such as .env, .git or .cache/huggingface.",
 )
 @click.option(
     "--check/--no-check",
@@ -228,8 +228,7 @@ def delete(url: str, timeout: float, name: str, revisions: tuple[int, ...], whol
     REVISIONS must not include the current revision, or a revision that has an alias. If model
     replicas still serve a revision, its deletion is postponed, with a warning.
 
-    That protection needs a token that can read the replicas' records; reading
-    model-trial:{NAME} is not enough. See docs/use/serving.md.
+    So the token must be allowed to read model-service:{all}:replica:NAME:.
     """
     if bool(revisions) == whole:
         raise BadRequest("name the revisions to delete, or write --all for the whole model")

@@ -190,12 +190,14 @@ def test_the_index_counts_more_than_the_total_in_a_name(models, caplog):
 
 
 @pytest.mark.parametrize("check", [True, False])
-def test_environment_files_are_published_with_a_warning(models, tmp_path, caplog, check):
+def test_environment_files_are_left_out_unless_included(models, tmp_path, caplog, check):
     secret = [".env", "app/.env.local", "prod.env"]
-    files = dict.fromkeys([*secret, ".env.example", "env.py"], b"")
-    models.publish("m", folder_with(tmp_path / "out", files), check=check)
-    assert names(models, 1) == sorted(files)
+    folder = folder_with(tmp_path / "out", dict.fromkeys([*secret, ".env.example", "env.py"], b""))
+    models.publish("m", folder, check=check)
+    assert names(models, 1) == [".env.example", "env.py"]
     assert [record.args[0] for record in caplog.records] == secret
+    models.publish("m", folder, check=check, include=[".env"])
+    assert names(models, 2) == [".env", ".env.example", "env.py"]
 
 
 def test_files_that_may_be_meant_get_a_warning(models, caplog):

@@ -8,7 +8,6 @@ import pytest
 from kvstore.common.model_keys import replica_key
 from kvstore.errors import AuthError
 from kvstore.models import AsyncRegistry, NoSuchRevision
-from kvstore.models.aio.trials import AsyncTrials
 from kvstore.security.access import Access
 from kvstore.security.node_security import NodeSecurity
 from tests.support.certificates import administration, client, make_token
@@ -115,11 +114,11 @@ async def test_the_publisher_of_the_manual_spares_a_revision_that_is_served(cert
 
 @pytest.mark.long
 @pytest.mark.virtual_time
-async def test_a_publisher_that_cannot_see_replicas_spares_what_it_can_know_of(certs, tmp_path):
+async def test_a_publisher_that_cannot_see_all_replicas_removes_no_revision(certs, tmp_path):
     own = [b"model:{chat}", b"model-files:parts/chat:"]
     narrow = {"read": own, "write": own}
-    sees_trials = narrow | {"read": [*narrow["read"], b"model-trial:{chat}"]}
-    rights = [{"read": [b"model"], "write": [b"model"]}, narrow, sees_trials]
+    sees_one = narrow | {"read": [*own, replica_key("chat", "other").encode()]}
+    rights = [{"read": [b"model"], "write": [b"model"]}, narrow, sees_one]
     async with running_cluster(
         tmp_path, "", security=lambda: NodeSecurity(certs / "node")
     ) as cluster:
@@ -130,34 +129,21 @@ async def test_a_publisher_that_cannot_see_replicas_spares_what_it_can_know_of(c
         await until(lambda: isinstance(guard.admit(tokens[-1], "", "test"), Access), "it is known")
         clients = [client(site, certs, token) for token in tokens]
         async with clients[0] as db, clients[1], clients[2]:
-            admin, blind, informed = (AsyncRegistry(each, cache=tmp_path) for each in clients)
-            trials = AsyncTrials(db, "chat")
-
-            async def release(models, keep=None):
-                revision = await models.publish("chat", {"weights": b"1"}, keep=keep)
-                await models.promote("chat", revision.number)
-
-            async def numbers():
-                return [revision.number for revision in await admin.revisions("chat")]
-
-            await release(admin)
-            await trials.accept(1)
+            admin, *publishers = (AsyncRegistry(each, cache=tmp_path) for each in clients)
             await db.put(replica_key("chat", "gpu"), {"revision": 1})
-            await release(admin)
-            await trials.refuse(2, "it does not load")
-            await informed.delete("chat", 1)
-            assert await numbers() == [1, 2]
-
-            await blind.delete("chat", 1)
-            await blind.clean()
-            for _ in range(3):
-                await release(blind, keep=1)
-            assert await numbers() == [1, 3, 4, 5]
-
-            await trials.accept(5)
-            await db.put(replica_key("chat", "gpu"), {"revision": 5})
-            await informed.delete("chat", 4)
-            assert await numbers() == [3, 5]
+            for number in (1, 2):
+                await admin.publish("chat", {"weights": b"1"})
+                await admin.promote("chat", number)
+            await admin.delete("chat", 1)  # this is deferred
+            advice = "--read 'model-service:{all}:replica:chat:'"
+            for models in publishers:
+                with pytest.raises(AuthError, match=advice):
+                    await models.delete("chat", 1)
+                with pytest.raises(AuthError, match=advice):
+                    await models.publish("chat", {"weights": b"1"}, keep=1)
+                await models.publish("chat", {"weights": b"1"})
+                await models.clean()
+            assert [revision.number for revision in await admin.revisions("chat")] == [1, 2, 3, 4]
 
 
 @pytest.mark.long

@@ -115,7 +115,8 @@ class AsyncRegistry:
                 until the download is done.
             progress: Called with the number of bytes stored so far, and the total.
             exclude: Patterns of files and folders to leave out, such as ``*.pt`` or ``logs``.
-                ``.git`` and ``.cache/huggingface`` in a folder are left out, too, with a warning.
+                ``.env`` files, ``.git`` and ``.cache/huggingface`` in a folder are left out, too,
+                with a warning.
             include: Patterns of files and folders to publish even if they would be left out.
             check: Whether to check the files first. A ``.safetensors`` file that is truncated or
                 has a damaged header is refused. Git LFS pointers and missing shards are refused
@@ -125,11 +126,14 @@ class AsyncRegistry:
         Raises:
             BadRequest: a file or name cannot be published, or a weights file changed during the
                 upload. No revision is created.
+            AuthError: ``keep`` is given, and the token may not read which revisions are served.
         """
         name = await self._stored_name(name)
         if keep is not None and keep < 1:
             raise BadRequest(f"keep at least 1 revision, not {keep}")
         check_new_name(name)
+        if keep is not None:
+            await self._served(name)  # refuse before the upload, if the token may not read them
         found = await asyncio.to_thread(named_files, files, Selection(exclude, include))
         snapshot = await asyncio.to_thread(Snapshot, found)
         if check:
@@ -179,24 +183,8 @@ class AsyncRegistry:
         return await self._served(name) | await self._last_good(name, index)
 
     async def _served(self, name: str) -> set[int]:
-        """Return the numbers of the model's revisions that inference replicas are serving.
-
-        The result is only an estimate if the client's access token may not read the replicas'
-        status.
-        """
-        trials = AsyncTrials(self._client, name)
-        if (served := await trials.served()) is not None:
-            return served
-        # The status records cannot be read, so estimate. If the current revision has run on a
-        # replica, assume that no other revision is served. Otherwise assume that replicas serve the
-        # revisions whose deletion was deferred and, if the current revision has failed to start,
-        # the fallback revision.
-        index = await self._records.index(name)
-        last_good = await self._last_good(name, index)
-        if index.current in last_good:
-            return set()
-        is_refused = bool(await trials.refusals([index.current or 0]))
-        return {*index.deferred, *(last_good if is_refused else ())}
+        """Return the numbers of the model's revisions that inference replicas are serving."""
+        return await AsyncTrials(self._client, name).served()
 
     async def _last_good(self, name: str, index: Index) -> set[int]:
         """Return the most recently promoted revision that has run on an inference replica.
@@ -210,11 +198,16 @@ class AsyncRegistry:
     async def _delete_deferred(self, name: str) -> None:
         """Delete the revisions whose deletion was deferred because replicas were serving them.
 
-        Revisions that an inference replica still serves are kept.
+        Revisions that an inference replica still serves are kept. All are kept if the token may not
+        read which those are.
         """
-        if (await self._records.index(name)).deferred:
+        if not (await self._records.index(name)).deferred:
+            return
+        try:
             served = await self._served(name)
-            await self._records.change(name, lambda index: index.delete_deferred(served))
+        except AuthError:
+            return
+        await self._records.change(name, lambda index: index.delete_deferred(served))
 
     async def promote(
         self,
@@ -270,13 +263,10 @@ class AsyncRegistry:
         logged. Once no replica serves the revision, the next `publish`, `delete`, `rollback` or
         `clean` removes it. Promoting the revision before then cancels the deletion.
 
-        To know which revisions are served, the client's access token needs permission to read the
-        replicas' status records. Without that permission, a served revision might be deleted at
-        once. The replicas then keep serving it from the copies on their disks.
-
         Raises:
             NoSuchRevision: there is no such revision.
             BadRequest: the revision is current, or has an alias.
+            AuthError: the token may not read which revisions are served.
         """
         name = await self._stored_name(name)
         served = await self._served(name)

@@ -132,22 +132,31 @@ class AsyncTrials:
         results = await self._results(numbers)
         return next((number for number in numbers if results.get(number) is True), None)
 
-    async def served(self) -> set[int] | None:
+    async def served(self) -> set[int]:
         """Return the numbers of the model's revisions that inference replicas still need.
 
         A replica needs the revision that it serves. If it has stopped serving in order to start a
         new revision, it needs the previous one, to go back to if the new one fails.
 
-        Returns None if the client's access token may not read the replicas' status records.
+        Raises:
+            AuthError: the client's access token may not read all the replicas' status records.
         """
-        numbers = set()
+        prefix = replica_key(self._name, "")
         try:
-            async for _, record in self._client.scan(replica_key(self._name, "")):
-                for field in ("revision", "fallback"):  # of `kvstore.serving.records.ReplicaRecord`
-                    if isinstance(record, dict) and isinstance(record.get(field), int):
-                        numbers.add(record[field])
-        except AuthError:
-            return None
+            await self._client.get(prefix)  # a scan would omit the records that it may not read
+        except AuthError as error:
+            if error.reason != "forbidden":
+                raise
+            raise AuthError(
+                f"this token may not remove revisions of {self._name!r}, because it cannot see "
+                f"which are served: create one that also has --read '{prefix}'",
+                reason=error.reason,
+            ) from error
+        numbers = set()
+        async for _, record in self._client.scan(prefix):
+            for field in ("revision", "fallback"):  # of `kvstore.serving.records.ReplicaRecord`
+                if isinstance(record, dict) and isinstance(record.get(field), int):
+                    numbers.add(record[field])
         return numbers
 
     async def forget_refusal(self, number: int) -> None:

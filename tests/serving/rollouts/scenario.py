@@ -30,13 +30,18 @@ def run_seed(seed, folder):
     return world.random.getstate()
 
 
+async def none_served(_model):
+    return set()
+
+
 class Scenario:
     def __init__(self, world):
         self.world = world
         self.random = world.random
         self.admin = AsyncRegistry(Client(world))
         self.publisher = AsyncRegistry(Client(world, prefixes=(index_key(MODEL),)))
-        """Has the manual's token for one model, which shows nothing of the replicas."""
+        """A publisher of 0.12 whose token cannot see the replicas: it removes any revision."""
+        self.publisher._served = none_served
         self.machines = []
         self.history = []
 
