@@ -89,8 +89,7 @@ def renew(folder: Path, names: tuple[str, ...]) -> None:
     Copy the new files to the nodes' machines, or run scripts/bootstrap_cluster.sh again, which
     copies them. A running node loads them within seconds, without a restart.
 
-    An outdated `admin.crt` is refused, even with a valid token. If it has expired or comes from an
-    old CA, copy `admin.crt` and `admin.key` again, or remove both.
+    Also replace all copies of `admin.crt` and `admin.key`.
     """
     from kvstore.security.certificates import folders_of_nodes, renew_certificates
 

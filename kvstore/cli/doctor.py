@@ -153,7 +153,8 @@ async def _cluster(url: str, timeout: float) -> list[Check]:
     checks = [*cluster_checks(report), *_reachable(report.nodes, tables)]
     credentials = parse_url(url).credentials
     if credentials.uses_tls:
-        checks += await _certificates(report.nodes, client_context(credentials.certs), timeout)
+        context = client_context(credentials.certs, as_admin=credentials.shows_admin_certificate)
+        checks += await _certificates(report.nodes, context, timeout)
     return checks
 
 

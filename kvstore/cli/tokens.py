@@ -12,7 +12,7 @@ import click
 
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import Duration, cluster_options, connect, output_option, print_rows
-from kvstore.errors import KVError, OutcomeUnknown
+from kvstore.errors import AuthError, KVError, OutcomeUnknown
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -31,8 +31,8 @@ def tokens() -> None:
     """Create, list and revoke tokens, which allow programs to read and write certain keys.
 
     A program passes its token in KVSTORE_TOKEN, in the address (kv://TOKEN@HOST), or over HTTP in
-    the header 'Authorization: Bearer TOKEN'. These commands need administrator rights: use --certs
-    with the admin.crt from `kvstore certs init`, or use a token that was created with --admin.
+    the header 'Authorization: Bearer TOKEN'. These commands need a token that was created with
+    --admin. Without any token, they use the admin.crt in the folder KVSTORE_CERTS.
 
     Wrong tokens are throttled. After five in a row from one address, further attempts are refused
     for increasing periods. Valid tokens still work.
@@ -171,13 +171,21 @@ def _keep_names(url: str, timeout: float, removed: set[Token], why: str) -> None
 
 def _run(url: str, work: Callable[[TokenRecord], Awaitable[T]]) -> T:
     """Connect to the cluster, and run ``work`` on the record that lists its access tokens."""
+    from kvstore.client.address import parse_url
     from kvstore.client.token_record import open_token_record
 
     async def run() -> T:
         async with open_token_record(url) as record:
             return await work(record)
 
-    return asyncio.run(run())
+    try:
+        return asyncio.run(run())
+    except AuthError as error:
+        credentials = parse_url(url).credentials
+        if credentials.token and credentials.certs and (credentials.certs / "admin.key").exists():
+            advice = "To use admin.crt instead of the token, unset KVSTORE_TOKEN"
+            raise AuthError(f"{error}. {advice}", reason=error.reason) from error
+        raise
 
 
 def _ms(seconds: float) -> int:

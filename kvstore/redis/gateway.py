@@ -12,7 +12,6 @@ import secrets
 from hashlib import sha1
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
-from kvstore.client.lowlevel import ClientCredentials
 from kvstore.common.tasks import start_awaited, start_restarting
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.errors import RedisError
@@ -33,16 +32,6 @@ SCRIPTS_MAX: Final = 1_000
 
 CHECK_S: Final = 1.0
 """How often a gateway asks whether the tokens of its clients are still valid."""
-
-
-class CallerCredentials(ClientCredentials):
-    """The credentials of a client of the gateway: a token, or none.
-
-    The gateway's certificate folder may contain an admin certificate. That certificate is never
-    presented, because it would give every client full rights, whatever its token allows.
-    """
-
-    shows_admin_certificate = False
 
 
 class Realm:
@@ -200,8 +189,7 @@ class Gateway(Generic[SessionT]):
             raise
 
     async def _open_realm(self, token: str) -> Realm:
-        own = self._target.credentials
-        credentials = CallerCredentials(token, own.certs, own.tls, cluster=own.cluster)
+        credentials = self._target.credentials.for_caller(token)
         realm = Realm(self._target._replace(credentials=credentials), self._spread)
         try:
             await realm.check()

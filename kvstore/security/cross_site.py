@@ -6,7 +6,8 @@ address (DNS rebinding). Two checks keep such pages out, also where no token is 
 * the request must come from a page of this address, or of an admitted origin;
 * the host name that the page was loaded from must be one of ours.
 
-Clients that are not browsers are not affected. The nodes and the model gateway both use this.
+A page can hide that a browser sends its request. So a server that only loopback protects makes the
+second check for every caller. The nodes and the model gateway both use this.
 """
 
 from __future__ import annotations
@@ -76,6 +77,14 @@ def refusal(
             "Only pages from the same origin may send this request; allow other origins with "
             "--cors-origin."
         )
+    return host_refusal(host, origins, names)
+
+
+def host_refusal(host: str, origins: Collection[str], names: Iterable[str] = ()) -> str | None:
+    """Return why a request with this ``Host`` header is refused, or None if it is allowed.
+
+    The other arguments are those of `refusal`.
+    """
     without_port, _, port = host.rpartition(":")
     name = without_port if port.isdigit() else host
     if not _is_own_host_name(name.strip("[]").lower(), origins, names):

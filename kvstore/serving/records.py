@@ -22,10 +22,12 @@ Elsewhere:
 from __future__ import annotations
 
 from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
 
 import msgspec
 
 from kvstore.common import model_keys
+from kvstore.common.setting_values import is_loopback
 
 PREFIX: Final = model_keys.SERVICE
 USAGE: Final = "model-usage:"
@@ -63,7 +65,7 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             latest promotion.
         reason: Why the replica does not serve the wanted revision.
         failures: A count of its failures to serve the wanted revision, since the process started.
-        names: Additional model names that its inference engine accepts, such as LoRA adapters.
+        names: Additional model names that the replica offers, such as LoRA adapters.
         continues: Whether its engine can continue a chat answer that another engine began.
         engine_model: The model's name in an external engine (one that the replica did not start). A
             gateway continues an interrupted answer on another replica only if both replicas report
@@ -93,6 +95,14 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     def has_tls(self) -> bool:
         """Whether the replica listens with TLS."""
         return self.url.startswith("https:")
+
+    @property
+    def is_on_loopback(self) -> bool:
+        """Whether requests to the replica stay on the gateway's machine."""
+        try:
+            return is_loopback(urlsplit(self.url).hostname or "")
+        except ValueError:
+            return False
 
     @property
     def has_failed(self) -> bool:

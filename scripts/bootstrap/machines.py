@@ -9,6 +9,7 @@ import sys
 import textwrap
 from typing import TYPE_CHECKING, Final
 
+from kvstore.errors import hide_tokens
 from scripts.bootstrap.options import shown
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ _COMMAND_ADVICE: Final = {
 
 def complain(text: str) -> None:
     """Print a message about a failure."""
-    print(f"bootstrap_cluster: {text}", file=sys.stderr)
+    print(f"bootstrap_cluster: {hide_tokens(text)}", file=sys.stderr)
 
 
 class MachineError(Exception):

@@ -157,7 +157,7 @@ async def test_a_batch_reports_a_corrupt_value_for_its_operation_only() -> None:
 async def ask(harness: Harness, head: str, body: str = "") -> tuple[int, bytes]:
     """Send one HTTP request."""
     reader, writer = await asyncio.open_connection(HOST, harness.http_port)
-    writer.write(f"{head}\r\nHost: test\r\nConnection: close\r\n\r\n{body}".encode())
+    writer.write(f"{head}\r\nHost: localhost\r\nConnection: close\r\n\r\n{body}".encode())
     answer = await reader.read()
     writer.close()
     answered, _, content = answer.partition(b"\r\n\r\n")

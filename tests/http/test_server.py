@@ -42,28 +42,34 @@ async def assert_refused(http: Harness, data: bytes, status: int, problem: str) 
     [
         (b"RKV1\x00\x00\x00\x05hello\r\n\r\n", 400, "bad-http"),
         (b"GET / HTTP/9.9\r\n\r\n", 400, "bad-http"),
-        (b"GET  HTTP/1.1\r\nHost: a\r\n\r\n", 400, "bad-http"),
-        (b"GET / HTTP/1.1\r\nHost: a\r\nbad header\r\n\r\n", 400, "bad-http"),
-        (b"GET / HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n", 400, "bad-http"),
-        (b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: -1\r\n\r\n", 400, "bad-http"),
+        (b"GET  HTTP/1.1\r\nHost: localhost\r\n\r\n", 400, "bad-http"),
+        (b"GET / HTTP/1.1\r\nHost: localhost\r\nbad header\r\n\r\n", 400, "bad-http"),
+        (b"GET / HTTP/1.1\r\nHost: localhost\r\nContent-Length: x\r\n\r\n", 400, "bad-http"),
         (
-            b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n"
+            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n",
+            400,
+            "bad-http",
+        ),
+        (
+            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n"
             b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
             400,
             "bad-http",
         ),
         (
-            b"GET /v1/kv/" + b"x" * HTTP_LINE_BYTES_MAX + b" HTTP/1.1\r\nHost: a\r\n\r\n",
+            b"GET /v1/kv/" + b"x" * HTTP_LINE_BYTES_MAX + b" HTTP/1.1\r\nHost: localhost\r\n\r\n",
             414,
             "line-too-long",
         ),
         (
-            b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * HTTP_HEADER_BYTES_MAX + b"\r\n\r\n",
+            b"GET / HTTP/1.1\r\nHost: localhost\r\nX: "
+            + b"x" * HTTP_HEADER_BYTES_MAX
+            + b"\r\n\r\n",
             431,
             "headers-too-large",
         ),
         (
-            b"GET / HTTP/1.1\r\nHost: a\r\n" + b"X: y\r\n" * 80 + b"\r\n",
+            b"GET / HTTP/1.1\r\nHost: localhost\r\n" + b"X: y\r\n" * 80 + b"\r\n",
             431,
             "headers-too-large",
         ),
@@ -89,11 +95,12 @@ async def test_slow_heads_and_bodies_get_a_408_and_delay_no_other_request() -> N
             refused_slowly(http, b"GET /v1/kv/k HT"),
             refused_slowly(http, b""),
             refused_slowly(
-                http, b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nab"
+                http, b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nab"
             ),
             refused_slowly(
                 http,
-                b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab",
+                b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n"
+                b"Transfer-Encoding: chunked\r\n\r\n2\r\nab",
             ),
         ]
         waiting = asyncio.gather(*slow)
@@ -113,7 +120,7 @@ async def refused_slowly(http: Harness, data: bytes) -> None:
 
 async def test_a_second_request_head_that_stops_midway_gets_a_408_too() -> None:
     async with serving(settings=QUICK) as http, http.connect() as connection:
-        whole = b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"
+        whole = b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await connection.send(whole)
         assert (await connection.answer()).status == 200
         await asyncio.sleep(0.2)
@@ -125,7 +132,7 @@ async def test_a_client_that_does_not_read_its_answer_is_disconnected() -> None:
     async with serving(settings=HttpSettings(answer_s_max=0.05)) as http:
         await http.ask("PUT", "/v1/kv/k", b"x" * 1_000_000)
         async with http.connect() as connection:
-            connection.writer.write(b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n" * 100)
+            connection.writer.write(b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n" * 100)
             await until(lambda: http.metrics.refusals["slow_reader"] == 1, "it is cut off")
         assert http.metrics.http.open["http"] == 0
 
@@ -133,7 +140,7 @@ async def test_a_client_that_does_not_read_its_answer_is_disconnected() -> None:
 async def test_an_idle_connection_is_closed_without_a_word() -> None:
     idle = replace(QUICK, keepalive_s_max=0.1)
     async with serving(settings=idle) as http, http.connect() as connection:
-        await connection.send(b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n")
+        await connection.send(b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert (await connection.answer()).status == 200
         assert await connection.ended()
 
@@ -141,7 +148,7 @@ async def test_an_idle_connection_is_closed_without_a_word() -> None:
 async def test_a_connection_is_idle_also_after_a_request_that_came_with_it(monkeypatch) -> None:
     def made(connection: HttpConnection, transport: asyncio.BaseTransport) -> None:
         original(connection, transport)
-        connection.data_received(b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n")
+        connection.data_received(b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n")
 
     original = HttpConnection.connection_made
     monkeypatch.setattr(HttpConnection, "connection_made", made)
@@ -154,13 +161,13 @@ async def test_a_connection_is_idle_also_after_a_request_that_came_with_it(monke
 async def test_a_body_in_pieces_is_whole() -> None:
     async with serving() as http, http.connect() as connection:
         await connection.send(
-            b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
         )
         for piece in (b"3\r\nabc\r\n", b"1\r\nd\r\n", b"0\r\n\r\n"):
             await connection.send(piece)
             await asyncio.sleep(0.01)
         assert (await connection.answer()).status == 201
-        await connection.send(b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n")
+        await connection.send(b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert (await connection.answer()).body == b"abcd"
 
 
@@ -173,7 +180,7 @@ async def test_a_body_in_pieces_is_whole() -> None:
 )
 async def test_a_body_with_an_unsupported_coding_is_refused(coding: bytes) -> None:
     async with serving() as http, http.connect() as connection:
-        head = b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\n" + coding
+        head = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n" + coding
         await connection.send(head + b"\r\n\r\n3\r\nabc\r\n0\r\n\r\n")
         assert (await connection.answer()).problem == "unsupported-media-type"
         assert http.node.requests == []
@@ -183,7 +190,7 @@ async def test_a_body_that_breaks_off_is_not_stored() -> None:
     async with serving() as http:
         async with http.connect() as connection:
             await connection.send(
-                b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc"
+                b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nabc"
             )
         await asyncio.sleep(0.05)
         assert http.node.requests == []
@@ -192,7 +199,7 @@ async def test_a_body_that_breaks_off_is_not_stored() -> None:
 async def test_a_declared_length_over_the_limit_is_refused_before_the_body() -> None:
     async with serving(settings=QUICK) as http:
         size = str(SIZE_BYTES_MAX + 1).encode()
-        head = b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: " + size + b"\r\n\r\n"
+        head = b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: " + size + b"\r\n\r\n"
         await assert_refused(http, head, 413, "too-large")
 
 
@@ -200,7 +207,7 @@ async def test_an_endless_body_is_cut_off_at_the_limit() -> None:
     settings = replace(QUICK, body_bytes_max=100_000)
     async with serving(settings=settings) as http, http.connect() as connection:
         await connection.send(
-            b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
+            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
             b"Transfer-Encoding: chunked\r\n\r\n"
         )
         for _ in range(4):
@@ -217,7 +224,7 @@ async def test_large_bodies_at_once_are_bounded() -> None:
     async with serving(settings=settings) as http:
         async with http.connect() as connection:
             head = (
-                b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
+                b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
                 b"Content-Length: 200000\r\n\r\n"
             )
             await connection.send(head + large[:-1])
@@ -239,7 +246,8 @@ async def test_large_bodies_at_once_are_bounded() -> None:
 async def test_expect_100_continue_is_answered() -> None:
     async with serving(settings=QUICK) as http, http.connect() as connection:
         head = (
-            b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n"
+            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n"
+            b"Expect: 100-continue\r\nContent-Length: 3\r\n\r\n"
         )
         await connection.send(head)
         assert (await connection.answer()).status == 100
@@ -263,7 +271,9 @@ async def test_a_refusal_comes_instead_of_100_continue(
 ) -> None:
     async with serving(settings=QUICK) as http, http.connect() as connection:
         line = f"PUT {target} HTTP/1.1\r\n".encode()
-        await connection.send(line + b"Host: a\r\nExpect: 100-continue\r\n" + headers + b"\r\n\r\n")
+        await connection.send(
+            line + b"Host: localhost\r\nExpect: 100-continue\r\n" + headers + b"\r\n\r\n"
+        )
         assert (await connection.answer()).status == status
 
 
@@ -275,7 +285,9 @@ async def test_an_unknown_expectation_is_417() -> None:
 
 async def test_an_expectation_may_contain_any_bytes() -> None:
     async with serving(settings=QUICK) as http, http.connect() as connection:
-        await connection.send(b"GET http://a?x HTTP/1.1\r\nHost: a\r\nExpect: \xff\xe2\r\n\r\n")
+        await connection.send(
+            b"GET http://a?x HTTP/1.1\r\nHost: localhost\r\nExpect: \xff\xe2\r\n\r\n"
+        )
         assert (await connection.answer()).status == 417
 
 
@@ -308,7 +320,8 @@ async def test_a_page_of_another_site_changes_nothing(
     [
         ({"Host": "evil.test:8401", "User-Agent": "Mozilla/5.0"}, True),
         ({"Host": "evil.test:8401", "Sec-Fetch-Site": "same-origin"}, True),
-        ({"Host": "evil.test:8401", "User-Agent": "curl/8"}, False),
+        ({"Host": "evil.test:8401", "User-Agent": "curl/8"}, True),
+        ({"Host": "kv.example.com", "User-Agent": "curl/8"}, False),
         ({"Host": "127.0.0.1:8401", "User-Agent": "Mozilla/5.0"}, False),
         ({"Host": "[::1]:8401", "User-Agent": "Mozilla/5.0"}, False),
         ({"Host": "localhost", "User-Agent": "Mozilla/5.0"}, False),
@@ -321,6 +334,19 @@ async def test_a_page_cannot_read_data_through_dns_rebinding(headers, is_refused
     ) as http:
         answer = await http.ask_with("GET", "/v1/cluster", b"", headers)
         assert answer.status == (403 if is_refused else 200)
+
+
+@pytest.mark.parametrize(
+    ("settings", "path"),
+    [
+        (HttpSettings(), "/health/live"),
+        (HttpSettings(is_local=False), "/v1/cluster"),
+        (HttpSettings(advertised_host="proxy.test"), "/v1/cluster"),
+    ],
+)
+async def test_where_a_program_may_use_another_host_name(settings, path):
+    async with serving(settings=settings) as http:
+        assert (await http.ask_with("GET", path, b"", {"Host": "proxy.test"})).status == 200
 
 
 async def test_pages_of_an_allowed_origin_may_send_requests():
@@ -367,8 +393,8 @@ async def test_a_pipeline_is_answered_in_order() -> None:
     async with serving() as http, http.connect() as connection:
         await connection.send(
             b"".join(
-                b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n%d"
-                b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n" % n
+                b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\n%d"
+                b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n" % n
                 for n in range(9)
             )
         )
@@ -445,7 +471,7 @@ async def test_an_address_of_another_machine_is_a_clear_error() -> None:
 async def test_a_client_that_has_closed_its_sending_side_is_answered(version: str) -> None:
     """Regression: `nc -N` does this (RFC 9112, 9.6) and got no answer."""
     node = SlowNode()
-    head = f"GET /v1/kv/k HTTP/{version}\r\nHost: a\r\n\r\n".encode()
+    head = f"GET /v1/kv/k HTTP/{version}\r\nHost: localhost\r\n\r\n".encode()
     async with serving(node) as http:
         for requests in (1, 2) if version == "1.1" else (1,):
             for slow in (False, True):
@@ -465,7 +491,7 @@ async def test_a_request_is_cancelled_when_its_client_disconnects() -> None:
     node = SlowNode()
     async with serving(node) as http:
         async with http.connect() as connection:
-            await connection.send(b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n")
+            await connection.send(b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n")
         await until(lambda: node.cancelled, "the request is cancelled")
 
 
@@ -496,6 +522,6 @@ async def test_a_stop_waits_for_a_request_whose_head_is_still_arriving():
         await until(lambda: any(each._head_bytes for each in connections), "the head has begun")
         stopping = asyncio.create_task(http.runner.cleanup())
         assert await idle.ended()
-        await arriving.send(b"Host: a\r\n\r\n")
+        await arriving.send(b"Host: localhost\r\n\r\n")
         assert (await arriving.answer()).problem == "not-found"
         await stopping

@@ -17,7 +17,9 @@ SETTINGS = HttpSettings(body_s_max=1, linger_s_max=0.2)
 
 
 async def send_slowly(connection, head, body, pieces=4, pause_s=0.6):
-    await connection.send(f"{head}\r\nHost: a\r\nContent-Length: {len(body)}\r\n\r\n".encode())
+    await connection.send(
+        f"{head}\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode()
+    )
     size = -(-len(body) // pieces)
     for at in range(0, len(body), size):
         await asyncio.sleep(pause_s)
@@ -56,7 +58,9 @@ async def test_json_keeps_its_deadline(line, size):
 
 async def test_a_pause_ends_a_raw_upload():
     async with serving(settings=SETTINGS) as http, http.connect() as connection:
-        await connection.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 99999\r\n\r\nx")
+        await connection.send(
+            b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99999\r\n\r\nx"
+        )
         assert (await connection.answer()).problem == "slow-request"
         assert await connection.ended()
 

@@ -21,8 +21,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.virtual_time
 
 DATA = os.urandom(3 * PART_BYTES + 4_321)
-GET = b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n"
-PUT = b"PUT /v1/kv/other HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(DATA)
+GET = b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
+PUT = b"PUT /v1/kv/other HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(DATA)
 
 
 @asynccontextmanager
@@ -47,7 +47,7 @@ async def exhausted(*semaphores):
 async def connect_with_small_buffer(stack, http):
     """Connect so that the kernel takes little of a response that the client does not read."""
     connection = await stack.enter_async_context(http.connect())
-    await connection.send(b"GET /v1/kv/absent HTTP/1.1\r\nHost: a\r\n\r\n")
+    await connection.send(b"GET /v1/kv/absent HTTP/1.1\r\nHost: localhost\r\n\r\n")
     await connection.answer()
     for each in http.runner._connections:
         sock = each.transport.get_extra_info("socket")
@@ -196,7 +196,7 @@ async def test_a_response_that_waits_for_the_file_is_in_memory_only_once(monkeyp
         monkeypatch.setattr("kvstore.http.context.OFFLOAD_BYTES_MIN", 2 * PART_BYTES)
         tracemalloc.start()
         try:
-            await connection.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: a\r\n\r\n")
+            await connection.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: localhost\r\n\r\n")
             await until(lambda: waiting, "the response waits")
             allocated, _ = tracemalloc.get_traced_memory()
         finally:

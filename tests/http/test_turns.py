@@ -216,10 +216,10 @@ async def test_a_client_that_neither_sends_nor_reads_holds_no_turn():
             await http.ask("PUT", f"/v1/kv/%7Ba%7D{number}", bytes(1_000_000))
         for _ in range(2):
             reader = await stack.enter_async_context(http.connect())
-            await reader.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: a\r\n\r\n" * 4)
+            await reader.send(b"GET /v1/kv?values=1 HTTP/1.1\r\nHost: localhost\r\n\r\n" * 4)
         sender = await stack.enter_async_context(http.connect())
         await sender.send(
-            b"POST /v1/batch HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
+            b"POST /v1/batch HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
             b"Content-Length: 100000\r\n\r\n["
         )
         connections = http.runner._connections

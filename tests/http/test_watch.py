@@ -377,7 +377,7 @@ async def test_a_watcher_that_does_not_read_is_disconnected(
     large = msgspec.Raw(msgspec.msgpack.encode("x" * 100_000))
     async with running() as harness, harness.client() as good:
         reader, writer = await asyncio.open_connection("127.0.0.1", harness.http_port, limit=1)
-        writer.write(b"GET /v1/watch HTTP/1.1\r\nHost: a\r\n\r\n")
+        writer.write(b"GET /v1/watch HTTP/1.1\r\nHost: localhost\r\n\r\n")
         await reader.read(1)
         for _ in range(2_000):
             await good.ask([Put(b"k", large)])

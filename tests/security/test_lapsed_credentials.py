@@ -76,7 +76,6 @@ async def test_a_live_copy_follows_again_with_a_new_token(certs, tmp_path, monke
     for module in ("sync", "aio"):
         monkeypatch.setattr(f"kvstore.recipes.{module}.live_copy._PAUSE_S", 0.01)
     file = tmp_path / "token"
-    monkeypatch.setenv("KVSTORE_TOKEN", f"@{file}")
     secure = partial(NodeSecurity, certs / "node")
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(running_cluster(tmp_path, "", security=secure))
@@ -90,6 +89,7 @@ async def test_a_live_copy_follows_again_with_a_new_token(certs, tmp_path, monke
         await stack.enter_async_context(admin)
         await admin.put_many({"{config}a": 1, "{config}b": 1})
 
+        monkeypatch.setenv("KVSTORE_TOKEN", f"@{file}")
         url = f"kv://{site.address}/?certs={certs / 'client'}"
         if kind == "blocking":
             db = stack.enter_context(kvstore.connect(url, timeout=WAIT_S))

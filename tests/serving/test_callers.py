@@ -50,7 +50,8 @@ async def store_with_keys(certs, tmp_path):
             await until(lambda: not is_valid(name), "the node refuses the key")
 
         await until(lambda: is_valid("bob"), "the node knows the keys")
-        url = f"kv://{site.address}/?certs={certs / 'client'}&connect_timeout={WAIT_S}"
+        # The folder has the administrator's certificate, which must not extend any key's rights.
+        url = f"kv://{site.address}/?certs={certs}&connect_timeout={WAIT_S}"
         callers = Callers(url)
         yield SimpleNamespace(site=site, url=url, callers=callers, revoke=revoke, **keys)
         tasks = [valid.recheck_task for valid in callers._valid.values()]

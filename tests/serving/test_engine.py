@@ -67,9 +67,10 @@ async def external(answer, **settings):
 
     app = web.Application()
     app.router.add_route("*", "/v1/{path:.*}", handle)
+    settings = {"key": "key", "name": "qwen3:8b", **settings}
     async with (
         TestServer(app) as server,
-        running(url=f"http://127.0.0.1:{server.port}", **{"key": "key", **settings}) as found,
+        running(url=f"http://127.0.0.1:{server.port}", **settings) as found,
     ):
         yield found
 
@@ -80,12 +81,14 @@ async def echo(request):
 
 @pytest.mark.long
 async def test_an_engine_is_asked_by_the_names_that_it_lists(tmp_path):
-    async with running(tmp_path, {"names": ["qwen3:8b", "adapter"]}) as (engine, ask):
-        assert engine.names == ("adapter", "qwen3:8b")
+    listed = {"names": ["qwen3:8b", "adapter", "private"]}
+    async with running(tmp_path, listed, extra_names=["adapter", "gone"]) as (engine, ask):
+        assert engine.names == ("adapter",)
         assert engine.continues
         assert '"model": "qwen3:8b"' in (await ask("Hi"))[1]
         assert '"model": "adapter"' in (await ask("Hi", model="adapter"))[1]
         assert (await ask("Hi", model="gone"))[0] == 503
+        assert (await ask("Hi", model="private"))[0] == 503
         for path in ("responses", "messages", "messages/count_tokens"):
             assert (await ask("Hi", path))[0] == 200
 
@@ -113,14 +116,26 @@ async def test_a_cause_on_stdout_is_reported_and_both_streams_are_passed_on(tmp_
 
 
 async def test_an_external_engine_gets_its_key_and_the_request_as_it_is():
-    async with external(echo, name="gemma:2b") as (engine, ask):
-        assert engine.names == ("gemma:2b", "qwen3:8b")
+    async with external(echo, name="gemma:2b") as (_, ask):
         assert await ask("é", seed=10**30) == (
             200,
             f'{{"model":"gemma:2b","messages":[{{"content": "\\u00e9"}}],"seed":{10**30}}}',
         )
     with pytest.raises(EngineFailed, match="401"):
         async with external(echo, key="wrong"):
+            pass
+
+
+async def test_callers_reach_only_the_models_that_were_given():
+    async with external(echo, name="gemma:2b") as (engine, ask):
+        assert engine.names == ("gemma:2b",)
+        assert (await ask("Hi", model="qwen3:8b"))[0] == 503
+        assert json.loads((await ask("Hi", Model="qwen3:8b"))[1]).keys() == {"model", "messages"}
+    async with external(echo, name="", extra_names=["qwen3:8b"]) as (engine, ask):
+        assert (engine.name, engine.names) == ("gemma:2b", ("qwen3:8b",))
+        assert json.loads((await ask("Hi", model="qwen3:8b"))[1])["model"] == "qwen3:8b"
+    with pytest.raises(EngineFailed, match=r"lists several models: .* --engine-model"):
+        async with external(echo, name=""):
             pass
 
 

@@ -67,7 +67,7 @@ class Service:
         upstream = Upstream(self.http, self.replicas, TimeLimits(**times), wait_s)
         self.callers = Callers(url)
         self.gateway = Gateway(db, upstream, self.callers, Usage(db, self.records, limits))
-        app = HttpApi(self.gateway, (), has_keys=False).app()
+        app = HttpApi(self.gateway, (), has_keys=False, is_local=True).app()
         self.url = await enter(ports.listening(app, ports.Port("127.0.0.1", 0, None, 1)))
 
     async def engine(self, name="one", model="chat", record=None, **facts):
@@ -450,6 +450,18 @@ async def test_one_model_cannot_take_all_places(service, monkeypatch):
         task.cancel()
 
 
+async def test_a_gateway_without_keys_answers_only_under_its_own_names(service):
+    async def status(path, host):
+        async with service.http.get(f"{service.url}{path}", headers={"Host": host}) as answer:
+            return answer.status
+
+    await service.start(Limits())
+    for path in ("/v1/models", "/metrics", "/"):
+        assert await status(path, "localhost:8000") == 200
+        assert await status(path, "pages.example") == 403
+    assert await status("/health", "pages.example") == 200
+
+
 async def test_a_replica_without_tls_can_be_left_out(service):
     await service.start(Limits(), wait_s=0, require_tls=True)
     await service.engine()
@@ -499,7 +511,7 @@ async def test_nothing_is_waited_for_without_a_key(service, monkeypatch):
     monkeypatch.setattr(ports, "FIRST_REQUEST_S", 1)
     await service.start(Limits())
     service.callers.is_open = False
-    head = b"POST /v1/messages HTTP/1.1\r\nHost: gateway\r\n"
+    head = b"POST /v1/messages HTTP/1.1\r\nHost: localhost\r\n"
     async with asyncio.timeout(WAIT_S):
         async with service.connection(head + b"Content-Length: 1000\r\n\r\n") as reader:
             answer = await reader.readuntil(b"\r\n\r\n")

@@ -42,6 +42,16 @@ def ask(url, trusted, key="", path="chat/completions"):
             return error.code, error.read().decode()
 
 
+def metrics_status(url, trusted, key):
+    request = urllib.request.Request(f"{url}/metrics", headers={"Authorization": f"Bearer {key}"})
+    try:
+        with urllib.request.urlopen(request, context=trusted) as answer:
+            return answer.status
+    except HTTPError as error:
+        with error:
+            return error.code
+
+
 def grpc_status(gateway, certs, key):
     import grpc
     from google.protobuf.struct_pb2 import Struct
@@ -120,6 +130,8 @@ async def test_a_key_may_use_the_models_that_it_may_read(certs, tmp_path):
                 call = partial(ask, gateway.url, trusted)
                 await blocking(check_access, call, partial(ask, replica.url, trusted), ada, bob)
                 await blocking(check_use, url(admin))
+                assert await blocking(metrics_status, gateway.url, trusted, ada) == 403
+                assert await blocking(metrics_status, gateway.url, trusted, service) == 200
                 for key in (f"@{file}", f"@{file}.missing"):
                     assert (await blocking(call, key))[0] == 401
                     status = await blocking(grpc_status, gateway, certs, key)
@@ -167,10 +179,3 @@ async def test_usage_names_keys_that_are_gone_and_writes_nothing(certs, tmp_path
             ada, bob, _ = [await make_token(record, name, read=[b"model:"]) for name in names]
             await record.change(expire_bob, WAIT_MS)
         await asyncio.to_thread(check, f"kv://{site.address}/?certs={certs}", ada, bob)
-
-
-def test_a_gateway_does_not_lend_an_administrators_certificate(certs):
-    url = f"kv://127.0.0.1:1/?certs={certs}"
-    done = command_here("models", "gateway", "--port", "0", url=url)
-    assert done.returncode == 2
-    assert "every key would be accepted" in done.stderr

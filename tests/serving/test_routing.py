@@ -143,14 +143,18 @@ def test_a_name_of_an_engine_leads_to_the_replicas_that_have_it():
     assert replicas.model_of("qwen3:8b") == "qwen3:8b"
 
 
-@pytest.mark.parametrize("require_tls", [False, True])
-def test_a_gateway_with_tls_leaves_out_a_replica_without_or_warns_once(require_tls, caplog):
-    replicas = Replicas(has_tls=True, require_tls=require_tls)
+@pytest.mark.parametrize(
+    ("url", "is_used"),
+    [("http://10.0.0.1:1", False), ("https://10.0.0.1:1", True), ("http://[::1]:1", True)],
+)
+def test_a_gateway_with_tls_sends_plain_prompts_only_over_loopback(url, is_used, caplog):
+    replicas = Replicas(require_remote_tls=True)
     with caplog.at_level("WARNING", "kvstore"):
-        announce(replicas, "a")
-        announce(replicas, "a", revision=2)
-    assert caplog.text.count("a replica without TLS") == (0 if require_tls else 1)
-    assert (choose(replicas, prompt="Hi") is None) == require_tls
+        for revision in (1, 2):
+            record = ReplicaRecord("chat", url, "secret", revision)
+            replicas.update(replica_key("chat", "a"), msgspec.to_builtins(record))
+    assert (choose(replicas, prompt="Hi") is not None) == is_used
+    assert caplog.text.count("a replica without TLS") == (0 if is_used else 1)
 
 
 def test_models_leave_the_list_unless_a_replica_may_return():

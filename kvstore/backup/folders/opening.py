@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,7 @@ from kvstore.backup.folders.urls import parse_bucket_url, parse_file_url
 from kvstore.client import connect
 from kvstore.common.names import is_url
 from kvstore.common.setting_values import user_path
-from kvstore.errors import BadRequest, SetupError
+from kvstore.errors import TOKEN_PATTERN, BadRequest, SetupError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,6 +61,8 @@ def open_folder(
 def _open_local(path: str) -> BackupFolder:
     if not path:
         raise BadRequest("the backup folder has an empty name")
+    if re.search(f"{TOKEN_PATTERN}@", path):  # it would become the name of a folder
+        raise BadRequest(f"{path} has a token, but is not a URL: write kv://TOKEN@HOST/PREFIX")
     if Path(path).is_file():
         raise BadRequest(f"{path} is a file, and a backup needs a folder")
     return LocalFolder(user_path(path))

@@ -28,7 +28,7 @@ from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.lowlevel import StreamTransport, parse_url
 from kvstore.common.log import get_logger
 from kvstore.common.tasks import start_vital
-from kvstore.errors import AuthError, BadRequest, KVError, SetupError
+from kvstore.errors import AuthError, BadRequest, KVError
 from kvstore.models.aio.records import index_key
 from kvstore.serving.problems import Problem
 from kvstore.serving.records import USAGE
@@ -163,10 +163,6 @@ class Callers:
 
     Attributes:
         is_open: Whether callers need no API key.
-
-    Raises:
-        SetupError: the gateway has an administrator's TLS certificate. Nodes give full rights to a
-            connection with that certificate and ignore its token, so any API key would pass.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -179,11 +175,6 @@ class Callers:
         self._refused_at: dict[str, float] = {}
         self._new_key_checks = asyncio.Semaphore(_NEW_KEY_CHECKS_MAX)
         self._rechecks = asyncio.Semaphore(_RECHECKS_MAX)
-        if credentials.certs is not None and (credentials.certs / "admin.key").exists():
-            raise SetupError(
-                f"{credentials.certs} has an administrator's certificate, with which every key "
-                "would be accepted: give the gateway a folder with ca.crt alone, and a token"
-            )
 
     async def admit(self, key: str, model: str, name: str = "") -> str:
         """Check that an API key may use a model.
@@ -213,7 +204,7 @@ class Callers:
         Raises:
             Problem: the API key lacks that permission.
         """
-        if not await self._key_may_read(key, USAGE):
+        if not self.is_open and not await self._key_may_read(key, USAGE):
             message = f"this key may not see the metrics: create one with --read {USAGE}"
             raise Problem(HTTPStatus.FORBIDDEN, message, "permission_denied")
 
@@ -270,7 +261,7 @@ class Callers:
     def _client(self, key: str, core: ClientCore) -> AsyncClient:
         transport = StreamTransport(
             connect_timeout=self._target.connect_timeout,
-            credentials=self._target.credentials.with_token(key),
+            credentials=self._target.credentials.for_caller(key),
         )
         return AsyncClient(core, transport, timeout=_TIMEOUT_S)
 

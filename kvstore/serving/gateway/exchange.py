@@ -209,7 +209,7 @@ class Exchange:
             if self._call.replica and not self._asked:
                 raise unknown_response()
             if time.monotonic() > self._begun_at + self._upstream.wait_s:
-                with_tls = " with TLS" if self._upstream.replicas.require_tls else ""
+                with_tls = " with TLS" if self._upstream.replicas.any_lacks_tls(self._model) else ""
                 why = last or f"no replica{with_tls} serves it"
                 message = f"{self._call.name!r} cannot answer now: {why}"
                 raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)

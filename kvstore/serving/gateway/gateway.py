@@ -59,25 +59,14 @@ class Gateway:
         upstream: The model replicas to which requests are forwarded.
         callers: Checks which API keys can use which models.
         usage: Records and limits the usage of each API key.
-        private_metrics: Whether reading the metrics requires an API key that is allowed to read the
-            usage counters.
     """
 
-    def __init__(
-        self,
-        db: AsyncClient,
-        upstream: Upstream,
-        callers: Callers,
-        usage: Usage,
-        *,
-        private_metrics: bool = False,
-    ) -> None:
+    def __init__(self, db: AsyncClient, upstream: Upstream, callers: Callers, usage: Usage) -> None:
         self.limits: Final = upstream.limits
         self._upstream = upstream
         self._replicas = upstream.replicas
         self._callers = callers
         self._usage = usage
-        self._private_metrics = private_metrics
         self._metrics = GatewayMetrics()
         self._registry = AsyncRegistry(db)
         self._open = 0
@@ -151,10 +140,9 @@ class Gateway:
         """Return the metrics in Prometheus's text format.
 
         Raises:
-            Problem: the metrics are private, and the API key ``key`` is not allowed to read them.
+            Problem: the API key ``key`` may not read the usage of other keys.
         """
-        if self._private_metrics:
-            await self._callers.admit_to_usage(key)
+        await self._callers.admit_to_usage(key)
         return self._metrics.exposition()
 
     def _record(self, caller: str, model: str, status: int, use: Use | None) -> None:

@@ -96,13 +96,13 @@ class Replicas:
     """The gateway's routing table: all replicas of all models, kept in sync with the store.
 
     Args:
-        has_tls: Whether the gateway listens with TLS. If so, it warns of replicas without TLS.
         require_tls: Whether replicas without TLS get no requests.
+        require_remote_tls: The same, except for replicas on loopback.
     """
 
-    def __init__(self, *, has_tls: bool = False, require_tls: bool = False) -> None:
-        self.require_tls: Final = require_tls
-        self._has_tls = has_tls
+    def __init__(self, *, require_tls: bool = False, require_remote_tls: bool = False) -> None:
+        self._require_tls = require_tls
+        self._require_remote_tls = require_remote_tls
         self._by_model: dict[str, dict[str, KnownReplica]] = {}
         self._canary_shares: dict[str, Any] = {}
         self._listed_until: dict[str, float] = {}
@@ -110,7 +110,7 @@ class Replicas:
         self._names: dict[str, set[str]] = {}
         """The additional names of each model. They are kept while its replicas are down."""
         self._owners: dict[str, list[str]] = {}
-        """The models whose engines list an additional name, by that name."""
+        """The models whose replicas offer an additional name, by that name."""
         self._conversations = Conversations()
 
     def update(self, key: str, value: Any) -> None:
@@ -133,9 +133,9 @@ class Replicas:
             known[name].record = record
         else:  # it is new, or was started again
             known[name] = KnownReplica(name, record)
-            if self._has_tls and not (self.require_tls or record.has_tls):
-                advice = "give it --certs, or this gateway --require-tls"
-                log.warning("prompts go to a replica without TLS", replica=name, advice=advice)
+            if self._lacks_tls(record):
+                advice = "start the replica with --certs"
+                log.warning("a replica without TLS gets no requests", replica=name, advice=advice)
         self._update_names(model)
 
     def _update_names(self, model: str) -> None:
@@ -191,7 +191,17 @@ class Replicas:
 
     def _takes_requests(self, record: ReplicaRecord, name: str) -> bool:
         has_name = name in ("", record.model) or name in record.names
-        return bool(record.revision) and has_name and (record.has_tls or not self.require_tls)
+        return bool(record.revision) and has_name and not self._lacks_tls(record)
+
+    def _lacks_tls(self, record: ReplicaRecord) -> bool:
+        """Return whether a replica needs TLS to get requests from this gateway, and has none."""
+        if record.has_tls:
+            return False
+        return self._require_tls or (self._require_remote_tls and not record.is_on_loopback)
+
+    def any_lacks_tls(self, model: str) -> bool:
+        """Return whether a replica of a model gets no requests because it has no TLS."""
+        return any(self._lacks_tls(each.record) for each in self._by_model.get(model, {}).values())
 
     def choose(
         self,

@@ -44,8 +44,6 @@ log = get_logger(__name__)
 FAILED_PROBES_MAX: Final = 3
 """An engine counts as failed after this many consecutive probes that return an error."""
 
-NAMES_MAX: Final = 1_000
-
 _LOADING_POLL_S: Final = 0.1
 """The polling interval while an engine loads its model."""
 
@@ -69,6 +67,7 @@ class EngineSettings:
         url: The address of an external engine, which somebody else starts; without ``/v1``.
         key: The API key of the engine.
         name: The engine's name for the model; empty to detect it.
+        extra_names: Other models of the engine that callers may use, such as LoRA adapters.
         passes_token: Let the engine inherit the replica's access to the store.
         start_s: The timeout for the engine's start, in seconds.
         silence_s: The engine is probed after this many seconds without output. This is also the
@@ -79,6 +78,7 @@ class EngineSettings:
     url: str = ""
     key: str = field(default="", repr=False)
     name: str = ""
+    extra_names: Sequence[str] = ()
     passes_token: bool = False
     start_s: float = 600.0
     silence_s: float = 300.0
@@ -96,7 +96,8 @@ class Engine:
 
     Attributes:
         name: The engine's name for the model.
-        names: Additional model names that the engine accepts, such as LoRA adapters.
+        names: The names in the settings that the engine lists now. Callers may use only these, and
+            the model's own name.
         probe: The first endpoint in `PROBES` that the engine answers; used for health checks.
         continues: Whether the engine can continue a partial chat answer (`EngineApi.continues`).
         failure: Why the engine counts as failed; empty while it works.
@@ -353,12 +354,21 @@ class Engine:
         """Return the model names to try in requests to the inference engine, most likely first.
 
         ``listed`` has the names that the engine reports at ``/v1/models``.
+
+        Raises:
+            EngineFailed: an external engine has several models, and it is unclear which is meant.
         """
         if self._settings.name:
             return [self._settings.name]
         name = self._model
         if listed and name not in listed:
-            name = listed[0]
+            others = [each for each in listed if each not in self._settings.extra_names] or listed
+            if self._folder is None and len(others) > 1:
+                raise EngineFailed(
+                    f"the engine at {self.api.url} lists several models: choose one of "
+                    f"{others!r:.300} with --engine-model"
+                )
+            name = others[0]
         if self._folder is None or name == str(self._folder):
             return [name]
         return [str(self._folder), name]
@@ -376,16 +386,9 @@ class Engine:
 
     async def _refresh_names(self) -> None:
         listed = await self.api.names()
-        if listed is None:
-            return
-        if self._folder is not None:
-            # If the list lacks the name in use, it is unreliable: transformers lists every model
-            # that it could load, and llama.cpp lists its file. Trust only names in the command.
-            if self.name not in listed:
-                words = {word for part in self._settings.command for word in part.split("=")}
-                listed = [name for name in listed if name in words]
-            listed = [name for name in listed if not name.startswith(str(self._folder))]
-        self.names = tuple(sorted({*listed} - {self._model, ""}))[:NAMES_MAX]
+        if listed is not None:
+            given = {self._settings.name, *self._settings.extra_names} - {self._model, ""}
+            self.names = tuple(sorted(given.intersection(listed)))
 
 
 async def checks_of(folder: Path) -> list[tuple[dict[str, Any], str]]:

@@ -55,8 +55,10 @@ def replica_app(replica: Replica) -> web.Application:
             name = engine.name
         elif name not in engine.names:
             raise web.HTTPServiceUnavailable(text=f"this engine has no model {name!r:.200}")
+        # Engines in Go, such as Ollama, would also take the model's name from a field "Model".
+        kept = {key: raw for key, raw in fields.items() if key == "model" or key.lower() != "model"}
         with engine.answering(abort=partial(_disconnect, request)):
-            return await _forward(request, msgspec.json.encode({**fields, "model": name}), engine)
+            return await _forward(request, msgspec.json.encode({**kept, "model": name}), engine)
 
     app = web.Application(client_max_size=BODY_BYTES_MAX + _ADDED_BYTES_MAX)
     app.router.add_post("/v1/{path:[a-z_/]+}", answer)  # it becomes part of the engine's URL

@@ -200,7 +200,7 @@ def test_other_hosts_are_reached_by_ssh(bootstrap: Bootstrap, tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_a_secure_cluster(bootstrap, tmp_path):
+def test_a_secure_cluster(bootstrap):
     """Certificates reach the nodes, and the token that is printed opens the cluster."""
     made = bootstrap.run("--secure", *bootstrap.hosts, *SMALL)
     assert made.returncode == 0, made.stderr
@@ -210,9 +210,6 @@ def test_a_secure_cluster(bootstrap, tmp_path):
     command = [sys.executable, "-m", "kvstore", "put", "greeting", "hello"]
     for given, status in ((token, 0), ("wrong", 2)):
         environment = {**os.environ, **settings, "KVSTORE_TOKEN": given}
-        # Without the administrator's certificate, as on another machine.
-        environment["KVSTORE_CERTS"] = str(tmp_path)
-        (tmp_path / "ca.crt").write_text(Path(settings["KVSTORE_CERTS"], "ca.crt").read_text())
         done = subprocess.run(command, env=environment, capture_output=True, check=False)
         assert done.returncode == status, done.stderr
     again = bootstrap.run(*bootstrap.hosts, *SMALL)

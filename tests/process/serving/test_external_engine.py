@@ -46,7 +46,7 @@ def test_it_serves_whenever_its_engine_runs(url, db, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with services(url, tmp_path) as run:
-        run.external("qwen", f"http://127.0.0.1:{port}/v1")
+        run.external("qwen", f"http://127.0.0.1:{port}/v1", "--extra-model", "qwen3:8b")
         gateway = run.gateway("--wait", "1s")
         for _ in range(2):
             wait_for(is_away, "it says that its engine is away")

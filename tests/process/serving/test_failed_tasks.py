@@ -44,7 +44,7 @@ async def start_replica(url, db, model):
 
 
 async def test_a_gateway_finds_a_new_replica_and_records_usage(url, db, caplog):
-    options = {"grpc_port": None, "origins": (), "require_tls": False, "private_metrics": False}
+    options = {"grpc_port": None, "origins": (), "require_tls": False, "insecure": False}
     work = run_gateway(url, WAIT_S, PORT, Limits(), TimeLimits(), wait_s=WAIT_S, **options)
     async with running(asyncio.create_task(work)), aiohttp.ClientSession() as http:
         await until(lambda: records(db, "gateway"), "the gateway runs")

@@ -86,7 +86,7 @@ def check_service(url, tokens, certs, folder):
     with services(url("chat-replica"), folder) as run:
         replica = run.replica("chat", *tls)
         run.url = url("gateway")
-        gateway = run.gateway(*tls, "--requests", "1000", "--tokens", "100000", "--require-tls")
+        gateway = run.gateway(*tls, "--requests", "1000", "--tokens", "100000")
         wait_for(lambda: revision(gateway.url) == "1", "it answers")
         models("promote", "chat", "2", "--wait")
         wait_for(lambda: "ada" in models("usage"), "it is counted")
