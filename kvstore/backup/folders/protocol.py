@@ -108,19 +108,22 @@ class BackupFolder(Protocol):
         """Stop waiting for a failed server in all threads, because the command was interrupted."""
 
     def cancel_transfers(self) -> None:
-        """Make the running uploads and downloads of all threads fail, if they can take long."""
+        """End the slow transfers and the retries of all threads, until the next `locked`."""
 
     def close(self) -> None:
         """Release connections."""
 
 
+class _Cancellable(Protocol):
+    def cancel_transfers(self) -> None: ...
+
+
 @contextmanager
-def interruptible(folder: BackupFolder) -> Iterator[None]:
+def interruptible(folder: _Cancellable) -> Iterator[None]:
     """On Ctrl-C, end the retries and transfers of other threads, so that they can be joined."""
     try:
         yield
     except (KeyboardInterrupt, CancelledError):
-        folder.stop_retrying()
         folder.cancel_transfers()
         raise
 

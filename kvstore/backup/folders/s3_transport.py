@@ -5,6 +5,9 @@ block of the body. The read timeout begins when the kernel has accepted the last
 kernel accepts megabytes, which a slow link takes minutes to send. So blocks and the kernel's queue
 must both be small. botocore has no option for either, but a handler of its event ``before-send``
 may send the request itself.
+
+Nothing can interrupt another thread's wait for a silent server. So each attempt runs on its own
+thread, which is left to time out if the request is cancelled.
 """
 
 from __future__ import annotations
@@ -13,26 +16,34 @@ import copy
 import io
 import os
 import socket
-import threading
 import time
+from concurrent.futures import wait
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from botocore import exceptions
 from botocore.httpsession import URLLib3Session
 from botocore.utils import get_environ_proxies
 
+from kvstore.common.threads import on_daemon_thread
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
+    from threading import Event
 
 TIMEOUT_S: Final = 15.0
 """An attempt fails after this time without progress."""
+
+CANCELLED_TIMEOUT_S: Final = 2.0
+"""The limit on an attempt after Ctrl-C. It lets a server that responds release the lock."""
 
 BLOCK_BYTES: Final = 32 << 10
 """The unit of a transfer's progress, and the limit on unsent bytes in the kernel."""
 
 CONNECTION_AGE_S_MAX: Final = 60.0
 """Older connections are not reused: a firewall may have dropped an idle one without notice."""
+
+T = TypeVar("T")
 
 
 class Transport:
@@ -41,9 +52,11 @@ class Transport:
     Args:
         endpoint: The server's URL, for choosing the proxy.
         ca_bundle: The file of trusted certificates; None for the default of botocore.
+        cancelled: While this is set, transfers of more than one block fail, other requests get
+            `CANCELLED_TIMEOUT_S`, and botocore does not retry.
     """
 
-    def __init__(self, endpoint: str, ca_bundle: str | None) -> None:
+    def __init__(self, endpoint: str, ca_bundle: str | None, cancelled: Event) -> None:
         self._http = URLLib3Session(
             verify=ca_bundle or os.environ.get("REQUESTS_CA_BUNDLE") or True,
             proxies=get_environ_proxies(endpoint),
@@ -51,8 +64,7 @@ class Transport:
             socket_options=_socket_options(),
         )
         self._closed_at = time.monotonic()
-        self._cancelled = threading.Event()
-        """Shared by the requests that began since the last `cancel`."""
+        self._cancelled = cancelled
 
     def send(self, request: Any, **_: Any) -> Any:
         """Send one attempt of a request, and return the response.
@@ -60,16 +72,15 @@ class Transport:
         Raises:
             TimeoutError: the attempt made no progress. botocore does not retry this class, so the
                 caller decides whether to wait again, and can first renew the folder's lock.
-            InterruptedError: `cancel` was called. botocore does not retry this class either.
+            InterruptedError: the request was cancelled.
         """
-        cancelled = self._cancelled
         progress_at = time.monotonic()
         if progress_at - self._closed_at > CONNECTION_AGE_S_MAX:
             self.close()
 
         def blocks(body: Any) -> Iterator[bytes]:
             nonlocal progress_at
-            for block in _blocks(io.BytesIO(body) if isinstance(body, bytes) else body, cancelled):
+            for block in self._blocks(io.BytesIO(body) if isinstance(body, bytes) else body):
                 yield block
                 progress_at = time.monotonic()
 
@@ -80,9 +91,9 @@ class Transport:
             # Waiting for "100 Continue" would add a round trip, to save at most one block.
             attempt.headers.pop("Expect", None)
         try:
-            return self._http.send(attempt)
+            return self._wait_for(lambda: self._http.send(attempt))
         except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
-            if cancelled.is_set():
+            if self._cancelled.is_set():
                 raise InterruptedError from error
             # The class does not tell: a timeout while sending is reported as a closed connection.
             if time.monotonic() - progress_at < TIMEOUT_S:
@@ -90,28 +101,38 @@ class Transport:
             self.close()  # the idle connections are probably dead too
             raise TimeoutError from error
 
+    def needs_retry(self, **_: Any) -> bool | None:
+        """Handle botocore's event after an attempt. None leaves the decision to botocore."""
+        return False if self._cancelled.is_set() else None
+
     def read(self, body: Any) -> bytes:
         """Download the body of a response."""
-        with closing(body):
-            return b"".join(_blocks(body, self._cancelled))
 
-    def cancel(self) -> None:
-        """Make the running uploads and downloads fail at their next block."""
-        cancelled = self._cancelled
-        self._cancelled = threading.Event()
-        cancelled.set()
+        def download() -> bytes:
+            with closing(body):
+                return b"".join(self._blocks(body))
+
+        return self._wait_for(download)
 
     def close(self) -> None:
         """Close each connection once no request uses it. Later requests open new ones."""
         self._closed_at = time.monotonic()
         self._http.close()
 
+    def _wait_for(self, work: Callable[[], T]) -> T:
+        running = on_daemon_thread(work, "S3 request")
+        while not wait([running], CANCELLED_TIMEOUT_S).done:
+            if self._cancelled.is_set():
+                raise InterruptedError
+        return running.result()
 
-def _blocks(file: Any, cancelled: threading.Event) -> Iterator[bytes]:
-    while block := file.read(BLOCK_BYTES):
-        if cancelled.is_set():
-            raise InterruptedError
-        yield block
+    def _blocks(self, file: Any) -> Iterator[bytes]:
+        is_first = True
+        while block := file.read(BLOCK_BYTES):
+            if self._cancelled.is_set() and not is_first:
+                raise InterruptedError
+            is_first = False
+            yield block
 
 
 def _socket_options() -> list[tuple[int, int, int]]:

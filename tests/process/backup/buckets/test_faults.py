@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -35,6 +36,7 @@ pytestmark = [
 PLAIN_404 = Response(404, b"404 page not found\n")
 DENIED = s3_error(403, "AccessDenied")
 CREDENTIALS_TIMEOUT_S = "kvstore.backup.folders.s3_credentials.TIMEOUT_S"
+TRANSPORT = "kvstore.backup.folders.s3_transport"
 ROLE = "role_arn = arn:aws:iam::000000000000:role/r"
 ASSUMED_ROLE = f"""<AssumeRoleResponse><AssumeRoleResult><Credentials>
 <AccessKeyId>{KEY_ID}</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey><SessionToken/>
@@ -70,22 +72,78 @@ def test_backup_and_restore_wait_for_the_end_of_an_outage(proxy, run, node_db, m
         node_db.delete("key:1")
 
 
-@pytest.mark.longest
-@pytest.mark.parametrize("command", ["backup", "backup --check", "restore"])
-def test_ctrl_c_ends_the_retries(proxy, run, monkeypatch, request, command):
-    def fail_and_interrupt(sent):
-        if "/indexes/" in sent.path:
-            if once.acquire(blocking=False):
-                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
-            return s3_error(503, "Unavailable")
+@pytest.fixture
+def press_ctrl_c():
+    """A function that interrupts the test's thread at its first call."""
+
+    def press():
+        if once.acquire(blocking=False):
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     once = threading.Lock()
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
-    request.addfinalizer(lambda: signal.signal(signal.SIGINT, handler))
+    yield press
+    signal.signal(signal.SIGINT, handler)
+
+
+@pytest.mark.longest
+@pytest.mark.parametrize("command", ["backup", "backup --check", "restore"])
+def test_ctrl_c_ends_the_retries(proxy, run, monkeypatch, press_ctrl_c, command):
+    def fail_and_interrupt(sent):
+        if "/indexes/" in sent.path:
+            press_ctrl_c()
+            return s3_error(503, "Unavailable")
+
     run("backup")
     monkeypatch.setattr("kvstore.backup.folders.s3.RETRY_S", 1_000)  # beyond the test's time limit
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1000")
     proxy.intercept = fail_and_interrupt
     run(command, status=130)
+
+
+@pytest.mark.longest
+@pytest.mark.parametrize(
+    ("command", "first_unanswered"),
+    [
+        ("backup", "PUT .*/lock-"),
+        ("backup", "PUT .*/pieces/"),
+        ("backup --keep 1", "DELETE .*X-Amz-Expires"),
+        ("backup --check", "GET .*/pieces/"),
+        ("restore", "GET .*/pieces/"),
+    ],
+)
+def test_ctrl_c_ends_the_wait_for_a_silent_server(
+    proxy, run, node_db, monkeypatch, press_ctrl_c, command, first_unanswered
+):
+    def fall_silent(sent):
+        if unanswered or re.match(first_unanswered, f"{sent.method} {sent.path}"):
+            unanswered.append(sent)
+            press_ctrl_c()
+            ended.wait()
+            return DENIED
+
+    unanswered = []
+    ended = threading.Event()
+    run("backup")
+    node_db.put("key:1", "changed")
+    monkeypatch.setattr(f"{TRANSPORT}.TIMEOUT_S", 1_000)  # beyond the test's time limit
+    proxy.intercept = fall_silent
+    try:
+        run(command, status=130)
+    finally:
+        ended.set()
+
+
+def test_a_cancelled_backup_aborts_its_upload_and_releases_the_lock(new_folder, bucket):
+    folder = new_folder()
+    with suppress(KeyboardInterrupt), folder.locked():
+        folder.cancel_transfers()
+        with pytest.raises(kvstore.Unavailable):
+            folder.write("values/a", [bytes(8 << 20)])
+        raise KeyboardInterrupt
+    assert "Uploads" not in bucket.call("list_multipart_uploads", Prefix=bucket.prefix)
+    with new_folder().locked():
+        pass
 
 
 @pytest.mark.longest
