@@ -282,7 +282,7 @@ class EmbeddedNode:
             await store.commit.close()
             store.engine.close()
             raise
-        entry = ClusterEntry(cluster_name, slot_count, replicas=1, is_name_given=False)
+        entry = ClusterEntry(cluster_name, slot_count, is_name_given=False)
         startup = Startup(
             member,
             entry,

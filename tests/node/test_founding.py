@@ -171,7 +171,7 @@ async def test_founders_with_equal_names_are_told_the_option(tmp_path) -> None:
 
 
 @pytest.mark.long
-async def test_a_sole_founder_is_advised_to_join_once_there_is_another_machine(tmp_path) -> None:
+async def test_new_cluster_is_advised_against_once_there_is_another_machine(tmp_path) -> None:
     async with AsyncExitStack() as stack:
         cluster = Cluster(tmp_path, stack)
         (first,) = await open_founders(cluster, "0")
@@ -182,13 +182,12 @@ async def test_a_sole_founder_is_advised_to_join_once_there_is_another_machine(t
         far = cluster.add()
         far.address = f"127.0.0.2:{far.port}"
         await far.join(first)
-        (advice,) = first.node.board.status().advice
-        assert advice.endswith(f"replace --founders with --join {far.address}")
+        assert first.node.board.status().advice == []
         await first.stop()
         await first.open(new_cluster=True)
         await first.enter()
         (advice,) = first.node.board.status().advice
-        assert advice.endswith(f"replace --new-cluster with --join {far.address}")
+        assert "started with --new-cluster" in advice
         await first.stop()
         await first.join(near)
         assert first.node.board.status().advice == []

@@ -242,6 +242,8 @@ class PlacementQueries:
             Join(_placeholder_node(change, topology)) if isinstance(change, Newcomer) else change
         )
         changed = await self._offload(apply_change, topology, wanted)
+        if isinstance(change, Newcomer):
+            changed = await self._membership.growth.planned(topology, changed)
         found = plan(owners_of(topology), owners_of(changed))
         if slot_bytes is None:
             slot_bytes = await self._measure_slots()

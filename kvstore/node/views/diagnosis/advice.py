@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.common.units import human_time
 from kvstore.node.views.cluster_report import Diagnosis
+from kvstore.node.views.diagnosis.one_copy import one_copy
 from kvstore.node.views.diagnosis.other_clusters import reused_addresses
 from kvstore.node.views.diagnosis.running_nodes import reported_advice
 from kvstore.node.views.diagnosis.wording import join_names, share_of_keys
@@ -30,7 +31,7 @@ def find_advice(report: ClusterReport) -> list[Diagnosis]:
     return [
         *_slow_nodes(report),
         *_old_point(report),
-        *_one_copy(report),
+        *one_copy(report, "advice"),
         *_one_machine(report),
         *_missing_zones(report),
         *_authorities(report),
@@ -70,28 +71,6 @@ def _old_point(report: ClusterReport) -> list[Diagnosis]:
             "Later writes cannot be restored",
             "check the log of `kvstore backup --every`. If you stopped it on purpose, run "
             "`kvstore backup --stopped`",
-        )
-    ]
-
-
-def _one_copy(report: ClusterReport) -> list[Diagnosis]:
-    """Advise more replicas if a cluster of several nodes keeps only one copy of each key.
-
-    This is typical of a cluster that began with one node.
-    """
-    nodes = sum(not node.leaving for node in report.nodes)
-    if report.replicas != 1 or nodes < 2:
-        return []
-    remedy = f"run {_MORE_COPIES}"
-    if nodes < COPIES_MIN:
-        remedy = f"add a third node, then {remedy}"
-    return [
-        Diagnosis(
-            "one-copy",
-            "advice",
-            f"The {nodes} nodes keep only one copy of each key",
-            "Keys are unavailable while their node is down, and are lost if its disk fails",
-            remedy,
         )
     ]
 

@@ -1,0 +1,41 @@
+"""Several nodes that keep one copy of each key, although the operator has not chosen that."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvstore.cluster.limits import REPLICAS_DEFAULT
+from kvstore.node.views.cluster_report import Diagnosis, nodes_by_machine
+
+if TYPE_CHECKING:
+    from kvstore.node.views.cluster_report import ClusterReport
+
+
+def one_copy(report: ClusterReport, level: str) -> list[Diagnosis]:
+    """Return the finding if it has this ``level``: "problem" on several machines, else "advice".
+
+    During an upgrade it is only advice, because the operator's choice cannot be recorded yet.
+    """
+    nodes = [node for node in report.nodes if not node.leaving]
+    if report.replicas != 1 or report.copies_confirmed or len(nodes) < 2:
+        return []
+    machines = len(nodes_by_machine(nodes))
+    is_upgrading = len({node.figures.version for node in nodes if node.figures}) > 1
+    if level != ("problem" if machines > 1 and not is_upgrading else "advice"):
+        return []
+    remedy = f"run `kvstore rebalance --copies {REPLICAS_DEFAULT}`"
+    if machines == 2:
+        remedy = "add a third machine"
+    elif len(nodes) == 2:
+        remedy = f"add a third node, then {remedy}"
+    elif machines > 2:
+        remedy = f"check that each disk has room for its share of three copies, and {remedy}"
+    return [
+        Diagnosis(
+            "one-copy",
+            level,
+            f"The {len(nodes)} nodes keep only one copy of each key",
+            "Keys are unavailable while their node is down, and are lost if its disk fails",
+            f"{remedy}. To keep one copy, run `kvstore rebalance --copies 1`",
+        )
+    ]
