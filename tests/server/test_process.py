@@ -189,21 +189,19 @@ def test_a_disk_that_fails_at_the_start_is_reported(
 
 
 @pytest.mark.usefixtures("whole_process")
-def test_a_reachable_node_with_an_empty_disk_founds_a_cluster_only_on_request(
-    tmp_path: Path,
-) -> None:
-    """The disk may be that of a member that was wiped. Clients would find an empty cluster and
-    write to it."""
-    address = "kv1.example:7401"
-    settings = NodeSettings(
-        name="n1",
-        http_host="127.0.0.1",
-        advertised_address=address,
-        advertised_http_address="kv1.example:8401",
-        data_dir=tmp_path / "n1",
-    )
-    with pytest.raises(SetupError, match=f"which cluster .*replace NODE .*--founders {address}$"):
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"advertised_address": "kv1.example:7401"},
+        {"advertised_address": "kv1.example:7401", "founders": "kv1.example:7401"},
+        {"advertised_address": "localhost:7401", "host": "0.0.0.0", "insecure": True},
+    ],
+)
+def test_a_reachable_node_with_an_empty_disk_does_not_found_a_cluster_alone(tmp_path, flags):
+    settings = load_settings({**flags, "data_dir": str(tmp_path)}, {}, None)
+    with pytest.raises(SetupError, match=r"which cluster .*replace NODE .*kvstore init --data-dir"):
         run_node(settings)
+    assert not (tmp_path / "db").exists()
 
 
 def test_a_node_that_may_open_few_files_says_so(monkeypatch: pytest.MonkeyPatch) -> None:

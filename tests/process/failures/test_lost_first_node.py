@@ -124,6 +124,40 @@ def test_replace_runs_no_process_of_a_stray_cluster(cluster, tmp_path):
         stray.stop(WAIT_S)
 
 
+def test_init_does_not_override_members_that_call(cluster):
+    first = cluster.nodes[0]
+    assert command_here("init", "--data-dir", str(first.directory)).returncode == 0
+    assert "expects one of its members" in refusal(first)
+    assert not (first.directory / "NEW-CLUSTER").exists()
+
+
+def test_a_reachable_founder_needs_init_for_each_empty_disk(tmp_path):
+    port = free_ports(4)
+    node = LocalNode("n1", port, port + 2, tmp_path / "n1")
+    options = ["--advertised-address", f"n1.invalid:{port}", "--processes", "1"]
+
+    def init():
+        return command_here("init", "--data-dir", str(node.directory))
+
+    def is_refused():
+        node.start(options, SLOTS)
+        return node.process.wait(WAIT_S) == 2 and "kvstore init" in node.log_path.read_text()
+
+    try:
+        assert is_refused()
+        assert init().returncode == 0
+        for _ in range(2):
+            node.start(options, SLOTS)
+            wait_ready(node)
+            node.stop(WAIT_S)
+        assert "already belongs to cluster" in init().stderr
+        assert not (node.directory / "NEW-CLUSTER").exists()
+        shutil.rmtree(node.directory)
+        assert is_refused()
+    finally:
+        node.stop(WAIT_S)
+
+
 def test_new_cluster_founds_anyway(cluster):
     first = cluster.nodes[0]
     first.start(["--new-cluster"], SLOTS)

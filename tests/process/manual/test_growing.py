@@ -48,7 +48,7 @@ def test_a_directory_becomes_three_servers_on_which_the_guides_work(tmp_path, mo
         page = page.replace(f"--port 740{number} --http-port 840{number}", ports)
     page = with_ports_of(cluster, page)
     embedded, one_server, more_copies, without_first = BLOCK.finditer(page)
-    serve, *joins, restart = commands_of(page)
+    serve, *joins = commands_of(page)
     session = {}
 
     def status():
@@ -80,7 +80,7 @@ def test_a_directory_becomes_three_servers_on_which_the_guides_work(tmp_path, mo
         assert "one copy" not in status()
         stop(first)
         run([without_first], cluster, session)
-        start(restart, cluster.nodes[0])
+        start(serve, cluster.nodes[0])
 
         monkeypatch.setenv("KVSTORE_URL", cluster.url)
         for guide in python_guides():

@@ -20,7 +20,7 @@ import kvstore
 
 subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 serve = [sys.executable, "-m", "kvstore", "serve", "--host", "::", "--insecure"]
-serve += ["--advertised-address", "[::1]:7401", "--founders", "[::1]:7401", "--data-dir", "data"]
+serve += ["--advertised-address", "[::1]:7401", "--new-cluster", "--data-dir", "data"]
 node = subprocess.Popen(serve)
 try:
     for host in ("127.0.0.1", "[::1]"):
