@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
-from pathlib import Path
+from contextlib import nullcontext, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.administrator import Administrator
-from scripts.bootstrap.founding import Founding, corrected_hosts
+from scripts.bootstrap.backups import Backups
+from scripts.bootstrap.founding import Founding, corrected_hosts, needs_init
 from scripts.bootstrap.health import NO_ANSWER, NOT_A_MEMBER, READY, Health
 from scripts.bootstrap.hosts import Hosts, given_hosts, saved_hosts, settle_hosts
 from scripts.bootstrap.machines import MachineError, Machines, complain
@@ -30,12 +30,11 @@ from scripts.bootstrap.process_counts import (
 from scripts.bootstrap.processes import Processes
 from scripts.bootstrap.readiness import NodeEnded, Readiness
 from scripts.bootstrap.remembered import remember
-from scripts.bootstrap.services import BACKUP_FOLDER, BUCKET_VARIABLES, Services
+from scripts.bootstrap.services import Services
 
 if TYPE_CHECKING:
     from collections.abc import Collection
-
-    from scripts.bootstrap.install_node import BackupKind
+    from pathlib import Path
 
 WOULD_BE: Final = {
     "started": "would be started",
@@ -81,6 +80,9 @@ class Bootstrap:
         self._founding = Founding(options, self._nodes)
         if self._members:
             self._founding.finish()
+        self._has_cluster = bool(self._members or (saved and not self._founding.is_unfinished()))
+        """Whether the cluster exists, or DIR says so. If it does, this run must not found one."""
+        self._unstartable: dict[Node, MachineError] = {}
         self._abandoned = self._left_by_failed_run(Hosts(saved).nodes)
         self._processes = Processes(options, Machines(options), self._nodes)
         self._services = self._settle_services(Machines(options))
@@ -155,6 +157,8 @@ class Bootstrap:
             self._leave(self._node(self._options.leave))
             return
         self._check_new_machines()
+        self._check_not_open()
+        self._check_data()
         self._plan_processes()
         if self._services is not None:
             print("Setting up the machines. A new machine takes about a minute.", flush=True)
@@ -165,7 +169,7 @@ class Bootstrap:
         self._administrator.make_certificates(self._nodes)
         if self._services is not None:
             self._take_over(self._services)
-            if not (self._members or self._newcomers or self._replaced):
+            if not (self._has_cluster or self._newcomers or self._replaced):
                 self._services.found_again_if_empty(self._nodes)
         self._start_all()
         if not self._options.dry_run:
@@ -173,10 +177,8 @@ class Bootstrap:
             self._founding.finish()
             self._check_one_cluster()
             self._remember()
-            if self._services is not None and self._services.stop_founding_alone(self._nodes):
-                print(f"{self._nodes[0].name} has `join` instead of `founders` for its next start")
         if self._services is not None:
-            self._add_backup(self._services)
+            self._backups(self._services).install(self._nodes[0], self._url)
             self._add_monitoring()
         if not self._options.dry_run:
             self._show_processes()
@@ -219,6 +221,67 @@ class Bootstrap:
             complain(f"{node.name} cannot be started on {node.host}: {error}")
         if failed:
             raise MachineError("no node was started. Run the same command again afterwards")
+
+    def _check_not_open(self) -> None:
+        """Refuse a run without ``--insecure`` that would leave nodes open to everybody."""
+        if self._certs is None or "--insecure" in self._options.all_serve_options:
+            return
+
+        def is_open(node: Node) -> bool:
+            with suppress(MachineError):  # `_start_all` reports this machine
+                return self._runner.is_open(node)
+            return False
+
+        restarted = {node.host for node in self._abandoned}
+        nodes = [node for node in self._nodes if node.host not in restarted]
+        with ThreadPoolExecutor(8) as pool:
+            answers = zip(nodes, pool.map(is_open, nodes), strict=True)
+            names = [node.name for node, answer in answers if answer]
+        if names:
+            raise MachineError(
+                f"anybody can use {', '.join(names)} without a token, and this command would not "
+                "change that, so nothing was done. To keep the cluster open, add --insecure. To "
+                f"secure it, {self._runner.SECURING_ADVICE}"
+            )
+
+    def _check_data(self) -> None:
+        """Keep the members without data from starting: together they could found a new cluster.
+
+        Raises:
+            MachineError: no member has data.
+        """
+        if not self._has_cluster:
+            return
+        replaced = self._replaced.first if self._replaced else None
+        members = [n for n in self._nodes if n not in self._newcomers and n != replaced]
+        answers = zip(members, self._health.ask(members, "ready"), strict=True)
+        with ThreadPoolExecutor(8) as pool:
+            looks = {n: pool.submit(self._has_data, n) for n, answer in answers if answer != READY}
+        empty = []
+        for node, look in looks.items():
+            try:
+                if not look.result():
+                    empty.append(node)
+            except MachineError as error:
+                self._unstartable[node] = error
+        if members and empty == members:
+            raise MachineError(
+                f"{self._options.dir} records a cluster, but there is no data on "
+                f"{', '.join(node.name for node in empty)}, so nothing was started. Check the "
+                "hosts, and mount their disks. To create a new, empty cluster, move that folder "
+                "away, or choose another with --dir"
+            )
+        for node in empty:
+            self._unstartable[node] = MachineError(
+                f"it has no data. Mount its disk, or if that is lost, use --replace {node.name}"
+            )
+
+    def _has_data(self, node: Node) -> bool:
+        if self._services is not None:  # the node may still have to become a service
+            return self._services.has_data(node) or bool(self._processes.data_folder(node))
+        if self._options.dry_run:  # which runs nothing on the machines of plain processes
+            return self._has_cluster
+        return self._processes.has_data(node)
 
     def _plan_processes(self) -> None:
         """Check ``--processes`` before anything changes, and give a new cluster enough slots."""
@@ -427,11 +490,19 @@ class Bootstrap:
                 entry["rejoin"] = ""
         if options.zone and "join" in entry:
             entry["zone"] = options.zone
+        if "founders" in entry and self._has_cluster and self._services is None:
+            entry = {"join": self._addresses}  # a failed start leaves a store without a cluster
         return Setup(entry, certs, self._defaults)
 
     def _start(self, node: Node) -> str | MachineError:
+        if node in self._unstartable:
+            return self._unstartable[node]
+        setup = self._setup(node)
         try:
-            return self._runner.start(node, self._setup(node))
+            is_first_start = not self._has_cluster and "founders" in setup.entry
+            if is_first_start and needs_init(self._options, self._nodes):
+                setup = replace(setup, init=not self._has_data(node))
+            return self._runner.start(node, setup)
         except MachineError as error:
             return error
 
@@ -507,6 +578,8 @@ class Bootstrap:
         if self._options.dry_run:
             print(f"{node.name}: move its data to the others, and stop it on {node.host}")
             return
+        if self._services is not None and node == self._nodes[0]:
+            self._backups(self._services).remember(node)
         with self._administrator.token(self._url):
             for which in self._leavers(node):
                 self._administrator.run("leave", "--url", self._url, *which, visible=True)
@@ -517,7 +590,8 @@ class Bootstrap:
             self._services.remove(node)
             self._nodes.remove(node)
             self._services.build()
-            self._add_backup(self._services)  # perhaps the machine that has left did it
+            # Perhaps the machine that has left saved the backups.
+            self._backups(self._services).install(self._nodes[0], self._url)
             self._add_monitoring()
 
     def _leavers(self, node: Node) -> list[list[str]]:
@@ -553,37 +627,9 @@ class Bootstrap:
 
     # Backups and monitoring
 
-    def _add_backup(self, services: Services) -> None:
-        """Let the first node's machine save nightly backups, and continuous ones if wanted."""
-        node = self._nodes[0]
-        if steps := self._set_backup(services, "backup", self._options.backup):
-            print(f"{node.name} saves a backup every night", *steps, sep="\n  ")
-        folder = self._options.continuous_backup
-        is_wanted = folder or services.has_backup(node, "continuous-backup")
-        if is_wanted and (steps := self._set_backup(services, "continuous-backup", folder)):
-            print(f"{node.name} has the service ringkv-continuous-backup", *steps, sep="\n  ")
-            print("Check that `kvstore status` shows its newest point after the first full copy")
-
-    def _set_backup(self, services: Services, kind: BackupKind, folder: str) -> list[str]:
-        """Install or update a backup service, and return the steps. ``folder`` may be empty."""
-        node = self._nodes[0]
-        is_new = not services.has_backup(node, kind)
-        environment = {"KVSTORE_URL": self._url}
-        if is_new or folder:
-            environment["FOLDER"] = folder or BACKUP_FOLDER
-        if folder.startswith("s3://"):
-            given = {name: os.environ[name] for name in BUCKET_VARIABLES if os.environ.get(name)}
-            if "AWS_CA_BUNDLE" in given and not _is_readable_file(given["AWS_CA_BUNDLE"]):
-                print(f"AWS_CA_BUNDLE is ignored: {given.pop('AWS_CA_BUNDLE')} cannot be read")
-            environment |= given
-            print(f"{node.name} gets these variables for the bucket: {', '.join(given) or 'none'}")
-        if is_new and self._certs is not None:
-            name = f"{kind}-{node.name}-{time.time():.0f}"
-            environment["KVSTORE_CERTS"] = "/etc/ringkv/certs"
-            environment["KVSTORE_TOKEN"] = self._administrator.make_token(
-                self._url, name, "--backup"
-            )
-        return services.set_backup(node, kind, environment).splitlines()
+    def _backups(self, services: Services) -> Backups:
+        has_certs = self._certs is not None
+        return Backups(self._options, services, self._administrator, has_certs=has_certs)
 
     def _add_monitoring(self) -> None:
         """Write what Prometheus needs, and make its token once."""
@@ -657,8 +703,3 @@ def own_kvstore(root: Path) -> list[str]:
         return [str(own)]
     # In such a path pip's launcher is a shell script, which expands a $ in the path.
     return [str(own.with_name("python")), "-m", "kvstore"]
-
-
-def _is_readable_file(name: str) -> bool:
-    path = Path(name).expanduser()
-    return os.access(path, os.R_OK) and path.is_file()

@@ -3,6 +3,8 @@
 Founders wait for all addresses of the list with which they were started, so a corrected command
 cannot leave them running. While DIR/founding.json exists, a command with other hosts or settings
 therefore starts all nodes afresh. Their data directories stay as they are.
+
+A DIR that has a list of hosts, but no such file, records a cluster. The script then founds none.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
-from scripts.bootstrap.options import node_at
+from scripts.bootstrap.options import node_at, serve_option
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,6 +32,13 @@ def corrected_hosts(options: Options, saved: list[str]) -> list[str]:
     ]
 
 
+def needs_init(options: Options, founders: Sequence[Node]) -> bool:
+    """Return whether there is a single founder that other machines may reach (`kvstore init`)."""
+    flags = ("--host", "--http-host", "--advertised-address")
+    has_own_address = any(serve_option(options.serve_options, flag) for flag in flags)
+    return len(founders) == 1 and (has_own_address or not founders[0].is_loopback)
+
+
 class Founding:
     """The record of an unfinished founding, and this run's command for comparison."""
 
@@ -44,9 +53,12 @@ class Founding:
             }
         )
 
+    def is_unfinished(self) -> bool:
+        return self._file.exists()
+
     def is_corrected(self) -> bool:
         """Whether the founding is unfinished, and this run names other hosts or settings."""
-        if not self._file.exists() or not (self._options.hosts or self._options.serve_options):
+        if not self.is_unfinished() or not (self._options.hosts or self._options.serve_options):
             return False
         return self._file.read_text() != self._command
 

@@ -56,6 +56,8 @@ class Plan(TypedDict):
     """Whether to ignore an existing ``node.toml``, because a failed run has left it."""
     founds_again: NotRequired[bool]
     """Whether no machine has data, so that the nodes cannot join each other."""
+    init: NotRequired[bool]
+    """Whether to run `kvstore init` before the service starts."""
     if_running: Literal["write", "defer", "restart"]
     """What to do with new settings if the service runs: write them, leave them for a later plan,
     or write them and restart the service."""
@@ -118,6 +120,9 @@ class Steps:
             self._write(NODE_FILE, self._new_settings().encode())
         self._write_certificates()
         self._write_units("ringkv.service")
+        if self._plan.get("init"):
+            kvstore = str(self._home / "bin" / "kvstore")
+            self._run(kvstore, "--config", os.devnull, "init", "--settings-file", str(NODE_FILE))
         self._allow_linked_data()
         if not is_running:
             if is_changed:  # systemd may be retrying with the old settings
@@ -129,20 +134,6 @@ class Steps:
             print("started")
         else:
             print("outdated" if is_changed or _is_outdated() else "running")
-
-    def stop_founding_alone(self) -> None:
-        """Replace ``founders`` by the plan's ``join``, if this node is the only founder."""
-        old = _old_settings()
-        if len(_addresses(old, "founders")) != 1:
-            return
-        try:
-            new = with_settings(old, {"founders": None, "join": self._plan["changes"]["join"]})
-        except SystemExit:  # the operator's own layout; `kvstore status` advises the change
-            return
-        before = NODE_FILE.stat()
-        self._write(NODE_FILE, new.encode())
-        # A newer file would demand a restart, which a cluster with one copy does not allow.
-        os.utime(NODE_FILE, ns=(before.st_atime_ns, before.st_mtime_ns))
 
     def _step(self, text: str, action: Callable[[], object]) -> None:
         print(f"- {text}", flush=True)
@@ -407,8 +398,6 @@ def main() -> None:
     steps = Steps(Path(__file__).parent, dry_run="--dry-run" in sys.argv)
     if "--check" in sys.argv:
         steps.check()
-    elif "--stop-founding-alone" in sys.argv:
-        steps.stop_founding_alone()
     else:
         steps.all()
 

@@ -7,6 +7,9 @@ content moves into ``lost+found`` inside them, which a new node ignores.
 
 from typing import Final
 
+HAS_STORE: Final = 'for store in "$1"/db*; do [ ! -d "$store" ] || echo yes; done'
+"""Prints something, in a POSIX shell, if the data directory ``$1`` has a store."""
+
 SET_ASIDE: Final = """
 set_aside() {
     suffix=lost.$(date +%s)

@@ -25,9 +25,10 @@ left alone, and new hosts join them. Without hosts, this uses the members of the
 last run in --dir has started, or three nodes on loopback: 127.0.0.1:7401:8401 127.0.0.1:7402:8402
 127.0.0.1:7403:8403. PORT is 7401 by default, HTTP_PORT is PORT + 1000. Options after -- are passed
 to every `kvstore serve`: `-- --processes auto` uses the cores of large machines. Later runs
-remember --service, --cluster, --ssh, --ssh-user, --remote-*, --processes, and, unless they name
-hosts, --kvstore, --ssh-always and, for a cluster without certificates, --insecure. In a COMMAND,
-quote words as in a shell.
+remember --service, --cluster, --ssh, --ssh-user, --remote-*, --processes, the backup folders, and,
+unless they name hosts, --kvstore, --ssh-always and, for a cluster without certificates, --insecure.
+They never create another cluster: use another --dir for that. In a COMMAND, quote words as in a
+shell.
 
   --service             install ringkv on each machine as a systemd service, which also starts
                         after a reboot, with a backup every night. The machines need Python 3.11
@@ -333,6 +334,8 @@ class Setup:
     certs: Path | None = None
     defaults: dict[str, str] = field(default_factory=dict)
     """Options of `kvstore serve` that do not change an existing ``node.toml``."""
+    init: bool = False
+    """Whether to run `kvstore init` first, so that the node may found a cluster alone."""
 
 
 def node_at(host: str, number: int = 0) -> Node:

@@ -11,8 +11,8 @@ import shlex
 from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.listening import listening_host
-from scripts.bootstrap.lost_data import SET_ASIDE
-from scripts.bootstrap.options import command_readings, shown
+from scripts.bootstrap.lost_data import HAS_STORE, SET_ASIDE
+from scripts.bootstrap.options import command_readings, serve_option, shown
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 RUNS: Final = """
 # Is the process in the pid file still this node? Process ids are reused, so the command line must
-# contain the node's directory.
+# contain the node's directory. It is left in `arguments`.
 runs() {
-    local pid arguments
+    local pid
     pid=$(cat -- "$1.pid" 2>/dev/null) && [ -n "$pid" ] && kill -0 "$pid" 2>/dev/null || return 1
     if [ -r "/proc/$pid/cmdline" ]; then
         arguments=$(tr "\\0" " " <"/proc/$pid/cmdline")
@@ -61,6 +61,11 @@ echo $! >"$name.pid"
 echo started
 """
 
+INIT: Final = """
+need_program
+"${program[@]}" init --data-dir "$1" </dev/null
+"""
+
 STOP: Final = """
 deadline=$((SECONDS + $2))
 if ! runs "$name"; then rm -f -- "$name.pid"; echo "was not running"; exit; fi
@@ -86,6 +91,7 @@ class Processes:
     """Starts and stops the nodes."""
 
     SETTINGS_ADVICE: Final = "A running node keeps its settings: to change them, first use --stop"
+    SECURING_ADVICE: Final = "give its clients tokens, use --stop, and run this command again"
 
     def __init__(self, options: Options, machines: Machines, nodes: Sequence[Node]) -> None:
         self._nodes = nodes
@@ -144,10 +150,28 @@ class Processes:
         serve = self._serve_options(node, setup)
         if self._options.dry_run:
             command = [*self._readings(node)[-1], "serve", "--name", node.name, *serve]
-            return f"- {shown(command)}\nstarted"
+            init = [*self._readings(node)[-1], "init", "--data-dir", self._data_dir(node)]
+            steps = [init, command] if setup.init else [command]
+            return "".join(f"- {shown(step)}\n" for step in steps) + "started"
+        if setup.init:
+            self._machines.bash(node, self._find_program(node) + INIT, self._data_dir(node))
         if setup.certs is not None:
             self.give_certificates(node, setup.certs)
         return self._machines.bash(node, RUNS + self._find_program(node) + START, node.name, *serve)
+
+    def _data_dir(self, node: Node) -> str:
+        return serve_option(self._options.serve_options, "--data-dir") or node.name
+
+    def has_data(self, node: Node) -> bool:
+        """Whether a node's data directory has a store."""
+        return bool(self._machines.bash(node, HAS_STORE, self._data_dir(node)))
+
+    def is_open(self, node: Node) -> bool:
+        """Whether a node runs with ``--insecure``. A dry run does not ask."""
+        if self._options.dry_run:
+            return False
+        program = RUNS + 'if runs "$name"; then echo "$arguments"; fi'
+        return "--insecure" in self._machines.bash(node, program, node.name).split()
 
     def give_certificates(self, node: Node, certs: Path) -> bool:
         """Write a node's certificate, which it takes up while it runs; return whether it is new."""

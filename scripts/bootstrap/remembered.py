@@ -13,9 +13,12 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.options import Options, UsageError, field_of, shown
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 _FILE: Final = "options.json"
 _KEPT: Final = (
@@ -39,8 +42,7 @@ def recall(options: Options) -> None:
         kept.pop("--insecure", None)
     elif options.certs.is_dir() and kept.pop("--insecure", None) and not options.insecure:
         print(
-            f"--insecure of an earlier run is not used, because {options.certs} has certificates. "
-            "Nodes that run with it stay open until they are restarted without it",
+            f"--insecure of an earlier run is not used, because {options.certs} has certificates",
             file=sys.stderr,
         )
     words: list[str] = []
@@ -58,7 +60,12 @@ def recall(options: Options) -> None:
 def remember(options: Options) -> None:
     """Keep the options of this run, which have worked."""
     kept = {name: getattr(options, field_of(name)) for name in _KEPT if name in options.given}
-    new = options.dir / f"{_FILE}.new"
-    new.touch(mode=0o600)  # an ssh command may have a password
-    new.write_text(json.dumps(kept, indent=2) + "\n", encoding="utf-8")
-    new.replace(options.dir / _FILE)
+    write_private(options.dir / _FILE, kept)
+
+
+def write_private(file: Path, document: object) -> None:
+    """Replace a JSON file that only its owner may read: a command or a URL may have a password."""
+    new = file.with_name(f"{file.name}.new")
+    new.touch(mode=0o600)
+    new.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
+    new.replace(file)

@@ -14,14 +14,23 @@ import io
 import json
 import shlex
 import tempfile
+import tomllib
 import zipfile
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from kvstore.common.setting_values import parse_bool
 from scripts.bootstrap.health import READY, Health
-from scripts.bootstrap.install_node import DATA, NODE_FILE, PREVIOUS_FILE, BackupKind, Plan
-from scripts.bootstrap.lost_data import SET_ASIDE
+from scripts.bootstrap.install_node import (
+    DATA,
+    NODE_FILE,
+    PREVIOUS_FILE,
+    BackupKind,
+    Plan,
+    read_environment,
+)
+from scripts.bootstrap.lost_data import HAS_STORE, SET_ASIDE
 from scripts.bootstrap.machines import MachineError
 from scripts.bootstrap.options import Setup, UsageError
 from scripts.bootstrap.packages import LOCK, ROOT, Kind, Packages
@@ -31,14 +40,6 @@ if TYPE_CHECKING:
 
     from scripts.bootstrap.machines import Machines
     from scripts.bootstrap.options import Node, Options
-
-BACKUP_FOLDER: Final = "/var/backups/ringkv"
-BUCKET_VARIABLES: Final = (
-    *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"),
-    *("AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
-    "AWS_CA_BUNDLE",
-)
-"""The operator's variables that a backup service gets for a folder in a bucket."""
 
 _AS_ROOT: Final = """
 root=; [ "$(id -u)" = 0 ] || root="sudo -n"
@@ -90,6 +91,9 @@ class Services:
     SETTINGS_ADVICE: Final = (
         f"A machine keeps its settings in {NODE_FILE}: correct a wrong line there, or remove the "
         "file to have it recreated"
+    )
+    SECURING_ADVICE: Final = (
+        f"follow docs/operate/security.md, which ends with removing `insecure` from {NODE_FILE}"
     )
 
     def __init__(
@@ -147,16 +151,6 @@ class Services:
         if _begins_trial(self._install(node, plan, setup.certs)):
             self._on_trial[node] = "restart"
 
-    def stop_founding_alone(self, nodes: Sequence[Node]) -> bool:
-        """Give `join` to the sole founder of a grown cluster; return whether it has changed.
-
-        Without its disk, it could otherwise found an empty cluster. All ``nodes`` must be ready.
-        """
-        if len(nodes) == 1:
-            return False
-        plan = self._plan(nodes[0], Setup({"join": ",".join(node.address for node in nodes)}))
-        return bool(self._install(nodes[0], plan, None, "--stop-founding-alone"))
-
     def found_again_if_empty(self, nodes: Sequence[Node]) -> None:
         """Let `start` make all nodes founders if none has data: there is no cluster to join."""
         find_data = f"ls {DATA}/IDENTITY 2>/dev/null || true"
@@ -192,8 +186,30 @@ class Services:
             plan["bucket_ca"] = Path(bundle).expanduser().read_text("utf-8", errors="replace")
         return self._install(node, plan, None)
 
-    def has_backup(self, node: Node, kind: BackupKind) -> bool:
-        return bool(self._as_root(node, f"ls /etc/ringkv/{kind}.env 2>/dev/null || true"))
+    def backup_variables(self, node: Node, kind: BackupKind) -> dict[str, str]:
+        """Return the variables of a backup service; empty if the machine does not have it."""
+        text = self._as_root(node, f"cat /etc/ringkv/{kind}.env 2>/dev/null || true")
+        return read_environment(text)
+
+    def is_enabled(self, node: Node, kind: BackupKind) -> bool:
+        return self._as_root(node, f"systemctl is-enabled ringkv-{kind} || true") == "enabled"
+
+    def has_data(self, node: Node) -> bool:
+        """Whether a node's data directory has a store."""
+        folder = str((self._present_settings(node) | self._given).get("data_dir", DATA))
+        return bool(self._as_root(node, f"set -- {shlex.quote(folder)}; {HAS_STORE}"))
+
+    def is_open(self, node: Node) -> bool:
+        """Whether a node would keep the setting ``insecure``."""
+        value = (self._present_settings(node) | self._given).get("insecure", False)
+        with suppress(ValueError):  # `refusal` reports it
+            return parse_bool(value)
+        return False
+
+    def _present_settings(self, node: Node) -> dict[str, Any]:
+        with suppress(tomllib.TOMLDecodeError):  # `refusal` reports it
+            return tomllib.loads(self._as_root(node, f"cat {NODE_FILE} 2>/dev/null || true"))
+        return {}
 
     def stop(self, node: Node) -> str:
         """Stop a node until its machine starts again."""
@@ -264,6 +280,7 @@ class Services:
             changes=(_entry(setup.entry) if "join" in setup.entry else {}) | self._given,
             afresh=any(node.host == old.host for old in self._abandoned),
             founds_again=self._founds_again,
+            init=setup.init,
             if_running="write",
             backup=None,
         )

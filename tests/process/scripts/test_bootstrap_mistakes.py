@@ -54,6 +54,37 @@ def test_a_corrected_list_founds_the_cluster(bootstrap):
 
 
 @pytest.mark.long
+def test_a_folder_that_records_a_cluster_never_founds_another(bootstrap, tmp_path):
+    succeed(bootstrap, *bootstrap.hosts[:2], *SMALL)
+    succeed(bootstrap, "--stop")
+    hosts = (bootstrap.directory / "hosts").read_text()
+    for name in ("n1", "n2"):
+        (bootstrap.directory / name).rename(tmp_path / name)
+    for arguments in ([], bootstrap.hosts[:1], bootstrap.hosts):
+        refused = bootstrap.run(*arguments)
+        assert refused.returncode == 1
+        assert "records a cluster, but there is no data" in refused.stderr
+    assert bootstrap.pids() == {}
+    assert (bootstrap.directory / "hosts").read_text() == hosts
+
+    (tmp_path / "n2").rename(bootstrap.directory / "n2")
+    assert "use --replace n1" in bootstrap.run().stderr
+    assert list(bootstrap.pids()) == ["n2"]
+    (tmp_path / "n1").rename(bootstrap.directory / "n1")
+    succeed(bootstrap)
+
+
+@pytest.mark.long
+def test_open_processes_are_not_reported_as_secure(bootstrap):
+    succeed(bootstrap, "--insecure", "--secure", bootstrap.hosts[0], *SMALL)
+    refused = bootstrap.run()
+    assert refused.returncode == 1
+    assert "anybody can use n1 without a token" in refused.stderr
+    succeed(bootstrap, "--stop")
+    succeed(bootstrap)
+
+
+@pytest.mark.long
 def test_a_corrected_http_port_is_used(bootstrap):
     node = node_at(bootstrap.hosts[0])
     taken = bootstrap.http_ports[1]

@@ -105,27 +105,27 @@ def test_machines_are_set_up_restarted_repaired_added_and_replaced(tmp_path):
             assert "would be" not in operator.run("--dry-run")
 
 
-def test_a_sole_founder_joins_once_its_cluster_has_grown_unless_all_data_is_lost(tmp_path):
+def test_an_open_cluster_grows_keeps_its_backups_and_is_never_founded_again(tmp_path):
     with SystemdMachines(tmp_path, 2) as machines:
         operator = Operator(tmp_path / "admin", machines)
         first, second = machines.hosts
 
-        def entry():
-            return machines.run(first, "grep -Eo '^(founders|join)' /etc/ringkv/node.toml").split()
+        backups = "--backup", "/var/backups/nightly", "--continuous-backup", "/var/backups/points"
+        operator.run("--service", "--insecure", *backups, first, "--", "--slot-count", "4")
+        assert "anybody can use n1" in operator.run(first, status=1)
+        assert not (operator.folder / "certs").exists()
 
-        operator.run("--service", "--insecure", first, "--", "--slot-count", "4")
-        assert entry() == ["founders"]
         operator.run("--join", second)
-        assert entry() == ["join"]
-        assert "would be" not in operator.run("--dry-run"), "one copy allows no restart"
-        operator.run("--stop")
-        operator.run()
-        assert entry() == ["join"]
+        operator.run("--leave", "n1")
+        assert machines.run(second, "grep -h ^FOLDER= /etc/ringkv/*.env").split() == [
+            "FOLDER=/var/backups/nightly",
+            "FOLDER=/var/backups/points",
+        ]
 
-        for host in machines.hosts:
-            machines.run(host, "systemctl stop ringkv; rm -r /var/lib/ringkv")
-        operator.run()
-        assert operator.members(f"kv://{first}") == ["n1", "n2"]
+        machines.run(second, "systemctl stop ringkv ringkv-continuous-backup")
+        machines.run(second, "rm -r /var/lib/ringkv /var/backups/*")
+        assert "records a cluster" in operator.run(status=1)
+        Operator(tmp_path / "new", machines).run("--service", "--insecure", second)
 
 
 def test_mistakes_are_corrected_and_data_stays_on_its_disk(tmp_path):
