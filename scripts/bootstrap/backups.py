@@ -67,7 +67,7 @@ class Backups:
             variables = self._services.backup_variables(node, kind)
             if not variables:
                 continue
-            names = [name for name in BUCKET_VARIABLES if name in variables]
+            names: list[str] = [name for name in BUCKET_VARIABLES if name in variables]
             record[kind] = Destination(folder=variables["FOLDER"], variables=names)
             if kind == "continuous-backup" and not self._services.is_enabled(node, kind):
                 del record[kind]

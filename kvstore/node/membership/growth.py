@@ -22,7 +22,6 @@ from kvstore.cluster.topology.copies import (
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
 from kvstore.node.membership.founding import ask
-from kvstore.node.views.node_report import NodeReport
 from kvstore.wire.protocol import Report, ReportQuery
 
 if TYPE_CHECKING:
@@ -39,6 +38,21 @@ TIMEOUT_MS: Final = 4_000
 """For the choice, and again for the reports. Both fit into the time of a topology change."""
 
 
+class _Figures(msgspec.Struct, frozen=True):
+    id: int
+    slots_held: int
+    disk_bytes: int
+
+
+class _Report(msgspec.Struct, frozen=True):
+    """The fields of `views.node_report.NodeReport` that matter here."""
+
+    figures: _Figures
+    room_bytes: int | None = None
+    disk: int = 0
+    copies_wanted: int = REPLICAS_DEFAULT
+
+
 class Growth:
     """Decides whether a join also raises the number of copies.
 
@@ -46,7 +60,7 @@ class Growth:
         deps: What all components of the node share.
         record: Has the operator's choice.
         hello: Returns this node's handshake.
-        own_report: Returns this node's report, with the history since a Unix time.
+        own_report: Returns this node's report as JSON, with the history since a Unix time.
     """
 
     def __init__(
@@ -54,7 +68,7 @@ class Growth:
         deps: Dependencies,
         record: CopiesRecord,
         hello: Callable[[], Hello],
-        own_report: Callable[[int], Awaitable[NodeReport]],
+        own_report: Callable[[int], Awaitable[bytes]],
     ) -> None:
         self._deps = deps
         self._record = record
@@ -103,12 +117,12 @@ class Growth:
             return joined
         return grown
 
-    async def _report_of(self, node: Node) -> NodeReport | None:
+    async def _report_of(self, node: Node) -> _Report | None:
         now_s = self._deps.clock.unix_ms() // 1_000
         # A node that is still joining answers only callers that name no cluster.
         hello = msgspec.structs.replace(self._hello(), cluster_id="", takes_answers=False)
         if node.id == hello.node:
-            return await self._own_report(now_s)
+            return msgspec.json.decode(await self._own_report(now_s), type=_Report)
         query = ReportQuery(id=1, since_s=now_s)
         try:
             answer = await ask(node.address, hello, query, self._deps.dialler, TIMEOUT_MS / 1_000)
@@ -116,7 +130,7 @@ class Growth:
             return None
         if not isinstance(answer, Report):
             return None
-        report = msgspec.json.decode(answer.document, type=NodeReport)
+        report = msgspec.json.decode(answer.document, type=_Report)
         return report if report.figures.id == node.id else None
 
 
