@@ -5,6 +5,7 @@ From the operations down to the storage::
     continuous/              write, prune and verify the points of `backup --every`
     copying, retention       take a backup from the `nodes`; delete old backups
     restoring, surplus       write a backup into a cluster; delete the keys that it lacks
+    conflicts, protection    why a restore is refused; the keys that it does not overwrite
     preview, redis_keys      count what a restore would change; find renamed Redis collections
     checking, opened         verify a backup; use it as a read-only store
     timeline, key_states     list what changed from each point to the next

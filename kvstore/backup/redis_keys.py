@@ -6,6 +6,9 @@ change of one would destroy the other. The collection's owner record has its cur
 
 An expired collection leaves its pages until a gateway collects them. They may be newer than the
 backup's head, which cannot be read with them. So a restore removes these pages first.
+
+A backup that was taken during a large write has that write's draft. If the write has committed
+since, the draft must not return: a gateway would remove the pages that it names.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec import DecodeError
+from msgspec import DecodeError, msgpack
 
-from kvstore.redis.storage.records import HEAD, OWNER, PAGE, Collection, decode_head
+from kvstore.cluster.records import decode_record, is_manifest
+from kvstore.redis.storage.records import DRAFT, HEAD, OWNER, PAGE, Collection, decode_head
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -23,7 +27,8 @@ if TYPE_CHECKING:
 REDIS: Final = b"{redis:"
 
 _DATABASE: Final = re.compile(rb"\{redis:\d+[:}]")
-_HEAD_KEY: Final = re.compile(rb"(\{redis:[^}]*\})" + HEAD + rb"(.*)", re.DOTALL)
+_KEY: Final = re.compile(rb"(\{redis:[^}]*\})(.)(.*)", re.DOTALL)
+"""The groups are the tag of the partition, the kind of record, and its name."""
 
 
 class Detached(NamedTuple):
@@ -47,15 +52,47 @@ def database_of(key: bytes) -> bytes | None:
     return found[0] if found else None
 
 
+def within_partition(prefix: bytes) -> bytes:
+    """Return what follows the tag, if a prefix selects only some records of a Redis partition.
+
+    >>> within_partition(b"{redis:0}kcart"), within_partition(b"{redis:0}")
+    (b'kcart', b'')
+    """
+    parts = _KEY.fullmatch(prefix)
+    return parts[2] + parts[3] if parts else b""
+
+
+def is_part_of_collection(key: bytes, record: bytes) -> bool:
+    """Return whether a record is the head, owner, draft or page of a collection with pages."""
+    parts = _KEY.fullmatch(key)
+    if parts is None:
+        return False
+    if parts[2] == HEAD:
+        return not is_manifest(record) and bool(_pages_id(decode_record(record).value))
+    return parts[2] in (OWNER, DRAFT, PAGE)
+
+
+def is_committed_draft(client: Client, key: bytes, value: bytes) -> bool:
+    """Look up whether a backup's key and value are the draft of collections that exist now."""
+    parts = _KEY.fullmatch(key)
+    if parts is None or parts[2] != DRAFT:
+        return False
+    try:
+        ids = msgpack.decode(value, type=list[bytes])
+    except DecodeError:  # not written by a gateway
+        return False
+    return bool(client.get_many([parts[1] + OWNER + one for one in ids]))
+
+
 def find_detached(client: Client, key: bytes, value: bytes) -> Detached | None:
     """Look up whether a backup's key and value are the head of a `Detached` collection.
 
     This takes one or two reads for the head of a collection with pages, and none for other keys.
     """
-    parts = _HEAD_KEY.fullmatch(key)
-    if parts is None or not (pages_id := _pages_id(value)):
+    parts = _KEY.fullmatch(key)
+    if parts is None or parts[2] != HEAD or not (pages_id := _pages_id(value)):
         return None
-    tag, name = parts.groups()
+    tag, _, name = parts.groups()
     owner_key = tag + OWNER + pages_id
     owner = client.get_entry(owner_key)
     if owner is None:

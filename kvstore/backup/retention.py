@@ -32,19 +32,17 @@ class Retention(NamedTuple):
 
 
 def keep_newest(
-    backups: Mapping[str, str], keep: int, is_confirmed: Callable[[str], bool] = lambda _: True
+    backups: Mapping[str, str], keep: int, is_complete: Callable[[str], bool] = lambda _: True
 ) -> Retention:
     """Choose the newest ``keep`` complete backups from the result of `find_backups`.
 
-    A backup that the user has renamed stays too, and does not count. Nor does a backup that no
-    quorum has confirmed, which stays until ``keep`` confirmed backups are newer.
+    A backup that the user has renamed stays too, and does not count. ``is_complete`` is asked
+    about the names that end like those of complete backups, as unconfirmed ones did up to 0.12.
     """
     deletable = [name for name, original in backups.items() if name == original]
-    old = [name for name in deletable if name.endswith(ENDING)]
-    incomplete = [name for name in deletable if not name.endswith(ENDING)]
-    confirmed = 0
-    while old and confirmed < keep:
-        confirmed += is_confirmed(old.pop())
+    complete = [name for name in deletable if name.endswith(ENDING) and is_complete(name)]
+    old = complete[:-keep]
+    incomplete = [name for name in deletable if name not in complete]
     deleted = {*old, *incomplete}
     return Retention([name for name in backups if name not in deleted], old, incomplete)
 
@@ -96,7 +94,7 @@ def prune(
     """
     catalog = catalog or Catalog(folder)
     retention = keep_newest(
-        find_backups(folder), keep, lambda name: not catalog.read(name).unconfirmed
+        find_backups(folder), keep, lambda name: not catalog.read(name).is_partial
     )
     unneeded = unneeded_files(folder, map(catalog.read, retention.kept), warn)
     folder.remove(*retention.old, *retention.partial)  # first, so no backup refers to deleted files

@@ -12,9 +12,8 @@ def test_renamed_and_partial_backups_do_not_count():
     assert keep_newest(backups, 3).old == []
 
 
-def test_an_unconfirmed_backup_stays_until_enough_confirmed_ones_are_newer():
-    backups = {name: name for name in ("1.backup", "2.backup", "3.backup", "4.backup")}
-    is_confirmed = {"2.backup", "4.backup"}.__contains__
-    assert keep_newest(backups, 1, is_confirmed).kept == ["4.backup"]
-    assert keep_newest(backups, 2, is_confirmed).old == ["1.backup"]
-    assert keep_newest(backups, 3, is_confirmed).old == []
+def test_an_unconfirmed_backup_of_an_earlier_release_is_partial():
+    backups = {name: name for name in ("1.backup", "2.backup", "3.backup")}
+    assert keep_newest(backups, 2, is_complete=lambda name: name != "2.backup") == Retention(
+        kept=["1.backup", "3.backup"], old=[], partial=["2.backup"]
+    )

@@ -21,7 +21,10 @@ def test_commands_use_the_singular_for_a_store_with_one_slot_and_one_key(tmp_pat
         (["dump", dump], ": 1 key in "),
         (["load", dump], ": 1 row in "),
         (["backup", folder], ": 1 slot in "),
-        (["restore", folder], "1 key exists and was left unchanged (--replace overwrites it)"),
+        (
+            ["restore", folder, "--keep-existing"],
+            "1 key exists and was left unchanged (--replace overwrites it)",
+        ),
     ]:
         done = command_here(*words, "--url", url)
         text = done.stdout + done.stderr

@@ -97,7 +97,7 @@ def test_each_backup_restores_with_the_exact_total(
         for name in names:
             for url, client in ((directory, store), (cluster.url, db)):
                 client.delete_many([*ACCOUNTS], timeout=WAIT_S)
-                run(url, "restore", PLACE, "--name", name)
+                run(url, "restore", PLACE, "--name", name, "--keep-existing")
                 balances = client.get_many([*ACCOUNTS], timeout=WAIT_S)
                 assert sum(balances.values()) == sum(ACCOUNTS.values()), name
                 states.add(frozenset(balances.items()))

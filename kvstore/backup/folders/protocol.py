@@ -54,7 +54,7 @@ class BackupFolder(Protocol):
     """How many files `read_ahead` reads concurrently."""
 
     reads_are_billed: bool
-    """Whether reading may cost money. Then a backup reuses pieces without verifying them."""
+    """Whether reading may cost money. Then a backup reuses files without verifying them."""
 
     @property
     def cluster_id(self) -> str:

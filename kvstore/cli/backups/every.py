@@ -10,7 +10,7 @@ import time
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -31,41 +31,7 @@ if TYPE_CHECKING:
 EXIT_TIMEOUT_S: Final = STOP_TIMEOUT_S + 10
 """The time for the last round and for releasing the lock, after a signal."""
 
-BARE_PERIOD_S_MIN: Final = 3_600
-"""A smaller ``--keep-for`` without a unit deletes nothing. It was probably meant as days or hours,
-like the count in ``--keep 7``, and deleting cannot be undone."""
-
 _UNITS_S: Final = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
-
-
-class Period(NamedTuple):
-    """The value of ``--keep-for``."""
-
-    seconds: float
-    has_unit: bool
-
-    @property
-    def objection(self) -> str:
-        """Why no points may be deleted with this period; empty if they may."""
-        if self.has_unit or self.seconds >= BARE_PERIOD_S_MIN:
-            return ""
-        number = f"{self.seconds:g}"
-        return f"--keep-for {number} has no unit: write {number}d for days or {number}s for seconds"
-
-    def __str__(self) -> str:
-        """Return the period in words.
-
-        >>> [str(Period(seconds, has_unit=True)) for seconds in (604_800, 5_400, 0.5)]
-        ['7 days', '1 hour 30 minutes', '0.5 seconds']
-        """
-        words = []
-        rest = round(self.seconds, 6) or self.seconds  # 1.1 * 3600 is not exactly 3960
-        for unit, unit_s in _UNITS_S.items():
-            number = rest if unit_s == 1 else rest // unit_s
-            rest -= number * unit_s
-            if number:
-                words.append(f"{number:g} {unit}{'' if number == 1 else 's'}")
-        return " ".join(words)
 
 
 class PeriodType(click.ParamType):  # type: ignore[type-arg]
@@ -75,10 +41,13 @@ class PeriodType(click.ParamType):  # type: ignore[type-arg]
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Period:
-        """Parse a `Duration`, and note whether it has a unit."""
+    ) -> float:
+        """Parse a `Duration` that has a unit. A bare 7 could mean days, as it does in --keep."""
         seconds = Duration().convert(value, param, ctx)
-        return Period(seconds, has_unit=str(value).rstrip()[-1].isalpha())
+        text = str(value).strip()
+        if not text[-1].isalpha():
+            self.fail(f"{text} has no unit: write {text}d for days, or {text}s for seconds")
+        return seconds
 
 
 def log(message: str) -> None:
@@ -87,7 +56,7 @@ def log(message: str) -> None:
 
 
 def write_points(
-    target: Target, folder: BackupFolder, every_s: float, keep_for: Period | None, *, now: bool
+    target: Target, folder: BackupFolder, every_s: float, keep_s: float | None, *, now: bool
 ) -> None:
     """Lock a folder, and write a continuous backup into it until SIGTERM or Ctrl-C.
 
@@ -105,9 +74,8 @@ def write_points(
             target,
             folder,
             every_s,
-            keep_s=keep_for.seconds if keep_for else None,
+            keep_s=keep_s,
             say=log,
-            objection_to_pruning=keep_for.objection if keep_for else "",
             starts_at_once=now,
         )
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -128,7 +96,7 @@ def write_points(
         while lock is not None:
             try:
                 with lock:
-                    log(_retention_text(keep_for))
+                    log(_retention_text(keep_s))
                     run()
                 return
             except LockLost as lost:
@@ -140,12 +108,22 @@ def write_points(
         exit_timer.cancel()
 
 
-def _retention_text(keep_for: Period | None) -> str:
-    if keep_for is None:
+def _retention_text(keep_s: float | None) -> str:
+    """Say in words which points are kept.
+
+    >>> _retention_text(5_400)
+    'keeping the points of at least 1 hour 30 minutes'
+    """
+    if keep_s is None:
         return "keeping all points"
-    if keep_for.objection:
-        return f"keeping all points, and not only those of {keep_for}, because {keep_for.objection}"
-    return f"keeping the points of at least {keep_for}"
+    words = []
+    rest = round(keep_s, 6) or keep_s  # 1.1 * 3600 is not exactly 3960
+    for unit, unit_s in _UNITS_S.items():
+        number = rest if unit_s == 1 else rest // unit_s
+        rest -= number * unit_s
+        if number:
+            words.append(f"{number:g} {unit}{'' if number == 1 else 's'}")
+    return f"keeping the points of at least {' '.join(words)}"
 
 
 def _lock_again(folder: BackupFolder, every_s: float, lost: LockLost) -> ExitStack | None:

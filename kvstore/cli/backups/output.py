@@ -33,8 +33,8 @@ def report_damage(damage: list[CorruptValue], found: Backup) -> ExitStatus:
         )
     elif damage:
         click.echo(
-            f"{found.name} is damaged: {len(damage):,} of its files. If you delete them, the next "
-            "backup writes them again, provided that the cluster still has their content.",
+            f"{found.name} is damaged: {len(damage):,} of its files. The next backup writes them "
+            "again if the cluster still has their content. In a bucket, delete them first.",
             err=True,
         )
     return ExitStatus.USAGE if damage else ExitStatus.OK

@@ -159,8 +159,13 @@ def _ranges_text(history: History) -> str:
     return "\n".join(lines)
 
 
-def read_point(folder: BackupFolder, at: AtOption | None, client: Client, store: Target) -> Backup:
-    """Choose the point to restore into the store of ``client``, print it, and merge its deltas."""
+def read_point(
+    folder: BackupFolder, at: AtOption | None, client: Client, store: Target
+) -> tuple[int, Backup]:
+    """Choose the point to restore into the store of ``client``, and print it.
+
+    Return its number, and its base with the deltas merged.
+    """
     history = History(folder)
     is_same_store = cluster_id_of(client) == history.cluster_id
     if at is None:
@@ -186,7 +191,7 @@ def read_point(folder: BackupFolder, at: AtOption | None, client: Client, store:
         from kvstore.cli.backups.activity import check_later_time  # slow to import
 
         check_later_time(at, history, merged, client, store)
-    return merged
+    return point.number, merged
 
 
 def _merged(history: History, point: Point) -> Backup:

@@ -139,8 +139,9 @@ def measure(directory: Path, keys: int, large_mib: int, quiet_seconds: float) ->
     cells["`cp` and `sync` of the folder"] = f"{time.monotonic() - begun:.1f} s"
     shutil.rmtree(copy)
     with running(new_cluster(directory / "second")) as cluster:
-        for name in ("`restore` into a new cluster", "`restore` where all keys exist"):
-            cells[name] = run("restore", "--url", cluster.url, str(folder))
+        restore = partial(run, "restore", "--url", cluster.url, str(folder))
+        cells["`restore` into a new cluster"] = restore()
+        cells["`restore` where all keys exist"] = restore("--keep-existing")
     return cells
 
 

@@ -16,12 +16,13 @@ import kvstore
 from kvstore import recipes
 from kvstore.backup import nodes
 from kvstore.backup.catalog import read_backup
+from kvstore.backup.choice import Choice, Mode
 from kvstore.backup.copying import back_up
 from kvstore.backup.folders.local import LocalFolder
 from kvstore.backup.folders.protocol import backup_names
 from kvstore.backup.nodes import Nodes
 from kvstore.backup.opened import open_backup
-from kvstore.backup.restoring import PORTION_KEYS, Choice, Restoring
+from kvstore.backup.restoring import PORTION_KEYS, Restoring
 from kvstore.backup.retention import prune
 from kvstore.client.address import parse_url
 from kvstore.errors import (
@@ -193,7 +194,7 @@ def test_a_restore_brings_back_what_is_missing(fresh, tmp_path):
         db.delete_many([f"user:{n}" for n in range(100)] + ["page", "large"])
         db.put("user:200", "newer")
 
-        done = command_here("restore", folder, url=fresh.url)
+        done = command_here("restore", folder, "--keep-existing", url=fresh.url)
         assert done.returncode == 0, done.stderr
         assert db.get("user:1") == 1
         assert db.get_entry("user:1").version != old  # who remembers it has to read again
@@ -210,13 +211,13 @@ def test_a_restore_brings_back_what_is_missing(fresh, tmp_path):
         assert (again.value, again.content_type) == (large.value, large.content_type)
 
         before = writes(fresh)
-        done = command_here("restore", folder, url=fresh.url)
+        done = command_here("restore", folder, "--keep-existing", url=fresh.url)
         assert "303 keys exist" in done.stderr
         assert writes(fresh) - before < 100  # a refused put costs much more than a get
 
         done = command_here("restore", folder, "--replace", url=fresh.url)
         assert done.returncode == 0
-        assert "lock fences left unchanged, because they must never decrease: 1" in done.stderr
+        assert "large Redis collections: 1 key" in done.stderr
         assert db.get("user:200") == 200
         remembered.check(db)
         beside = command_here("restore", folder, "--prefix=user:", "--into=old:", url=fresh.url)
@@ -254,7 +255,8 @@ def test_a_node_that_dies_costs_time_but_no_restore(fresh, tmp_path):
     with kvstore.connect(fresh.url) as db:
         db.put_many({f"user:{n}": n for n in range(3 * PORTION_KEYS)})
         db.put("large", LARGE)
-        restoring = Restoring(folder, take(fresh.url, tmp_path), db, Choice(b"", b"again:", False))
+        choice = Choice(b"", b"again:", Mode.KEEP_EXISTING)
+        restoring = Restoring(folder, take(fresh.url, tmp_path), db, choice)
         killed = []
 
         def kill_one(restored, share):
@@ -446,6 +448,6 @@ def test_damage_and_unfinished_backups_are_noticed(fresh, tmp_path):
     description.rename(description.with_suffix(".away"))
     with pytest.raises(SetupError, match="no complete backup"):
         kvstore.open(folder, read_only=True)
-    assert command_here("restore", folder, url=fresh.url).returncode != 0
+    assert "no complete backup" in command_here("restore", folder, url=fresh.url).stderr
     assert command_here("backup", folder, url=fresh.url).returncode == 0  # goes on with the rest
     assert read_backup(LocalFolder(tmp_path)).keys == 101

@@ -10,7 +10,7 @@ from tests.support.cluster_processes import command_here
 pytestmark = pytest.mark.long
 
 CASES = [
-    # key, in the backup, in the store, after a plain restore, after --replace
+    # key, in the backup, in the store, after --keep-existing, after --replace
     ("fence:{lower}", 5, 3, 5, 5),
     ("fence:{higher}", 5, 7, 7, 7),
     ("fence:{text}", 5, "own", "own", "own"),
@@ -35,10 +35,10 @@ def run(node_url, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("options", ["", "--replace", "--exact --yes"])
+@pytest.mark.parametrize("options", ["--keep-existing", "--replace", "--exact --yes"])
 def test_only_integers_are_compared_and_the_dry_run_agrees(node_db, run, options):
     saved, current, plain, replaced = ({row[0]: row[n] for row in CASES} for n in range(1, 5))
-    expected = replaced if options else plain
+    expected = plain if options == "--keep-existing" else replaced
     absent = {"queue:{absent}:last": 5}
     node_db.put_many(saved | absent)
     run("backup")
@@ -49,6 +49,14 @@ def test_only_integers_are_compared_and_the_dry_run_agrees(node_db, run, options
     assert dict(node_db.scan()) == expected | absent
     assert preview["created"] == 1
     assert preview["overwritten"] == sum(expected[key] != current[key] for key in current)
+
+
+def test_exact_deletes_no_counter(node_db, run):
+    run("backup")
+    recipes.queue(node_db, "mail").put("later")
+    last = node_db.get("queue:{mail}:last")
+    run("restore --exact --yes")
+    assert dict(node_db.scan()) == {"queue:{mail}:last": last}
 
 
 def test_new_jobs_follow_the_waiting_ones(node_db, run):

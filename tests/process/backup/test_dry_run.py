@@ -32,7 +32,8 @@ def dry_run(run, *options):
 
 
 @pytest.mark.parametrize(
-    "options", ["", "--replace", "--exact --yes", "--exact --yes --prefix a: --into old:"]
+    "options",
+    ["--keep-existing", "--replace", "--exact --yes", "--exact --yes --prefix a: --into old:"],
 )
 def test_a_dry_run_writes_nothing_and_predicts_the_restore(node_db, run, options, tmp_path):
     db = node_db
@@ -99,6 +100,7 @@ def test_a_restore_that_selects_no_key_warns(node_db, run, options):
     warning = "has no keys with the prefix"
     node_db.put("{user:1}:name", "Ada")
     run("backup")
+    node_db.delete("{user:1}:name")
     said = run("restore", "--prefix", "user:", *options.split()).stderr
     assert said.count(warning) == 1
     assert "--name" in said

@@ -29,7 +29,7 @@ def test_files_of_other_programs_stay_and_stop_nothing(run, tmp_path, content, c
     for name in strays + others:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_bytes(content)
-    for command in ("backup --keep 1", "backup --list", "backup --check", "restore"):
+    for command in ("backup --keep 1", "backup --list", "backup --check", "restore --replace"):
         warnings = run(*command.split()).stderr
         assert all(warnings.count(f"ignoring {name}") == 1 for name in strays)
     with kvstore.open(tmp_path, read_only=True) as backup:
@@ -71,7 +71,9 @@ def test_an_unreadable_file_with_a_generated_name_is_damage(run, tmp_path, name)
     assert f"{name} is damaged" in run("backup", "--keep", "1", status=2).stderr
 
 
-@pytest.mark.parametrize("command", ["backup", "backup --list", "backup --check", "restore"])
+@pytest.mark.parametrize(
+    "command", ["backup", "backup --list", "backup --check", "restore --replace"]
+)
 def test_a_url_is_never_a_local_folder(node_url, tmp_path, monkeypatch, command):
     def run(command, place):
         return command_here(*command.split(), place, url=node_url)

@@ -42,12 +42,12 @@ def test_dump_and_restore_warn_only_after_the_first_transaction(tmp_path, monkey
         """Return whether a dump, a whole, an interrupted and a damaged restore warn."""
         said = [run("dump", "-")]
         run("backup", str(folder))
-        said.append(run("restore", str(folder)))
+        said.append(run("restore", str(folder), "--keep-existing"))
         with monkeypatch.context() as patch:
             patch.setattr(Restoring, "_store_small", disk_is_full)
-            said.append(run("restore", str(folder), status=3))
+            said.append(run("restore", str(folder), "--keep-existing", status=3))
         min((folder / "indexes").iterdir()).unlink()
-        said.append(run("restore", str(folder), status=2))
+        said.append(run("restore", str(folder), "--keep-existing", status=2))
         return [IN_PART in text for text in said]
 
     def disk_is_full(*_):
@@ -90,7 +90,7 @@ def test_without_a_quorum_backup_and_accept_loss_warn(tmp_path, monkeypatch):
         accepted = run("accept-loss", "n2", "n3", "--yes")
         assert "A transaction across slots may be left partly applied" in accepted.stdout
         name = done.stdout.split()[0]
-        assert IN_PART in run("restore", str(folder), "--name", name).stderr
+        assert IN_PART in run("restore", str(folder), "--name", name, "--keep-existing").stderr
         assert run("restore", str(folder), "--name", name, "--exact", "--yes").returncode == 2
         write_all(cluster.url)  # no key has stayed locked
 

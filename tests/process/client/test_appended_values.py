@@ -28,7 +28,8 @@ def test_all_readers_get_what_was_appended(fresh, tmp_path):
         with urllib.request.urlopen(url, timeout=WAIT_S) as answer:
             assert answer.read() == whole
         db.delete("log")
-        assert command_here("restore", str(tmp_path), url=fresh.url).returncode == 0
+        restored = command_here("restore", str(tmp_path), "--keep-existing", url=fresh.url)
+        assert restored.returncode == 0
         for number in range(20):
             if number == 10:
                 kill(fresh.nodes[1])

@@ -8,6 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.backup import restoring
+from kvstore.backup.choice import Choice, Mode
 from kvstore.backup.copying import back_up
 from kvstore.backup.folders.local import LocalFolder
 from kvstore.client.address import parse_url
@@ -37,7 +38,7 @@ def take_backup(url, folder):
 
 
 def restore(db, folder, backup, *, replace=False):
-    choice = restoring.Choice(b"", b"", replace)
+    choice = Choice(b"", b"", Mode.REPLACE if replace else Mode.KEEP_EXISTING)
     restoring.Restoring(LocalFolder(folder), backup, db, choice).run(lambda *_: None)
 
 

@@ -65,7 +65,7 @@ def test_backups_work_on_a_server_that(proxy, run, bucket, behaviour):
 def test_backup_and_restore_wait_for_the_end_of_an_outage(proxy, run, node_db, monkeypatch):
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
     proxy.intercept = lambda request: "/pieces/" in request.path and next(failures, None)
-    for command in ("backup", "restore"):
+    for command in ("backup", "restore --keep-existing"):
         failures = iter([s3_error(503, "Unavailable"), Response(502, b"<html></html>"), PLAIN_404])
         assert run(command).count("retrying for up to 60 s") == 1
         assert node_db.get("key:1") == 1
@@ -87,7 +87,7 @@ def press_ctrl_c():
 
 
 @pytest.mark.longest
-@pytest.mark.parametrize("command", ["backup", "backup --check", "restore"])
+@pytest.mark.parametrize("command", ["backup", "backup --check", "restore --keep-existing"])
 def test_ctrl_c_ends_the_retries(proxy, run, monkeypatch, press_ctrl_c, command):
     def fail_and_interrupt(sent):
         if "/indexes/" in sent.path:
@@ -109,7 +109,7 @@ def test_ctrl_c_ends_the_retries(proxy, run, monkeypatch, press_ctrl_c, command)
         ("backup", "PUT .*/pieces/"),
         ("backup --keep 1", "DELETE .*X-Amz-Expires"),
         ("backup --check", "GET .*/pieces/"),
-        ("restore", "GET .*/pieces/"),
+        ("restore --keep-existing", "GET .*/pieces/"),
     ],
 )
 def test_ctrl_c_ends_the_wait_for_a_silent_server(

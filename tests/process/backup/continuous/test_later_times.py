@@ -72,26 +72,26 @@ def test_only_times_after_the_last_round_are_refused(rounds, node_db, run, tmp_p
         assert f"use --at {last.number}" in run(f"restore --at {late} {options}", status=2)
     assert node_db.get("later") == 3
     for at in (idle, last.taken_at.isoformat(), last.number):
-        assert "the backup was" not in run(f"restore --at {at}")
+        assert "the backup was" not in run(f"restore --at {at} --keep-existing")
 
 
 def test_a_time_is_refused_only_if_the_store_has_changed(rounds, node_db, run):
     report_stop(rounds)
     assert "the store still equals point 2 " in run("restore --at 0s --exact --yes")
     node_db.put("b", 4)
-    run("restore --at 0s", status=2)
+    run("restore --at 0s --keep-existing", status=2)
     rounds.take()
     node_db.delete("b")
-    run(f"restore --at {time_after_interval()}", status=2)
+    run(f"restore --at {time_after_interval()} --keep-existing", status=2)
 
 
 def test_the_current_interval_is_accepted(rounds, node_db, run):
     rounds.writer._every_s = 3_600
     rounds.take()
     node_db.put("later", 3)
-    assert "the backup was" not in run("restore --at 0s")
+    assert "the backup was" not in run("restore --at 0s --keep-existing")
     report_stop(rounds)
-    run(f"restore --at {time_after_interval()}", status=2)
+    run(f"restore --at {time_after_interval()} --keep-existing", status=2)
 
 
 def test_a_late_round_is_waited_for(rounds, node_db, run, monkeypatch):
@@ -104,7 +104,7 @@ def test_a_late_round_is_waited_for(rounds, node_db, run, monkeypatch):
     monkeypatch.setattr(activity, "_ask_nodes", take_round_after_asking)
     monkeypatch.setattr(activity, "LATE_ROUND_WAIT_S", WAIT_S)
     node_db.put("later", 3)
-    assert "the backup was" not in run(f"restore --at {time_after_interval()}")
+    assert "the backup was" not in run(f"restore --at {time_after_interval()} --keep-existing")
 
 
 def test_a_restore_warns_if_no_node_answers(rounds, run, monkeypatch):
@@ -112,4 +112,4 @@ def test_a_restore_warns_if_no_node_answers(rounds, run, monkeypatch):
         raise Unavailable("no node answers")
 
     monkeypatch.setattr(activity, "_ask_nodes", fail)
-    assert UNSURE in run("restore --at 0s")
+    assert UNSURE in run("restore --at 0s --keep-existing")

@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore.backup.folders.opening import open_folder
 from tests.support.cluster_processes import command_here, running_cluster
-from tests.support.points import history_of, running_command, taking_rounds, wait_until_saved
+from tests.support.points import running_command, taking_rounds, wait_until_saved
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = pytest.mark.long
@@ -48,13 +48,8 @@ def start_repeatedly(url, place, times):
             rounds.take()
 
 
-def test_a_short_period_without_a_unit_deletes_nothing(node_url, place, log, running_backup):
-    start_repeatedly(node_url, place, 2)
-    with running_backup(place, "--keep-for", "0.001"):
-        wait_for_line(log, "no points are deleted, because --keep-for 0.001 has no unit", times=2)
-    assert "write 0.001d for days or 0.001s for seconds" in log.read_text()
-    assert len(history_of(place).bases) == 3
-
+def test_the_log_has_the_period_and_what_was_deleted(node_url, place, log, running_backup):
+    start_repeatedly(node_url, place, 3)
     with running_backup(place, "--keep-for", "0.001s"):
         wait_for_line(log, "deleted everything before point 2 ")
     first, deleted, *_ = log.read_text().splitlines()
