@@ -16,13 +16,17 @@ from kvstore.common.tasks import start_awaited, start_restarting
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.database import Database
+from kvstore.redis.execution.partition import Partition
+from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.lua.process import Processes
 from kvstore.redis.storage.cursors import CACHED_BYTES_MAX, BoundedCache, Cursors
 from kvstore.redis.storage.key_counts import KeyCounts
-from kvstore.redis.storage.records import HEAD, tag_of
-from kvstore.redis.storage.store import Store
+from kvstore.redis.storage.records import HEAD, main_tag_of, tag_of
+from kvstore.redis.storage.store import Store, unless_forbidden
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
     from kvstore.client.lowlevel import Target
 
 DATABASES_MAX: Final = 16
@@ -31,7 +35,8 @@ DATABASES_MAX: Final = 16
 SCRIPTS_MAX: Final = 1_000
 
 CHECK_S: Final = 1.0
-"""How often a gateway asks whether the tokens of its clients are still valid."""
+"""How often a gateway asks whether the tokens of its clients are still valid, and whether the
+layouts of its databases have changed."""
 
 
 class Realm:
@@ -40,14 +45,23 @@ class Realm:
     Args:
         target: The cluster, with that token as credentials.
         spread: The numbers of the databases whose keys are spread over all nodes.
+        all_subscriptions: A function that returns the subscriptions of all realms of the gateway.
     """
 
-    def __init__(self, target: Target, spread: frozenset[int]) -> None:
+    def __init__(
+        self,
+        target: Target,
+        spread: frozenset[int],
+        all_subscriptions: Callable[[], Iterable[Subscriptions]],
+    ) -> None:
         self.store: Final = Store(target)
         self._id = secrets.token_bytes(8)
         """Random id of this realm, used to recognise the notifications that it wrote itself."""
         self._spread = spread
         self._databases: dict[int, Database] = {}
+        self._main_partitions: dict[bytes, Partition] = {}
+        """By tag. `listen` also needs those of databases and layouts that no command uses."""
+        self.subscriptions: Final = Subscriptions(all_subscriptions)
         self.scripts: Final = BoundedCache[bytes](SCRIPTS_MAX)
         self._cursors = Cursors()
         self.key_counts: Final = KeyCounts(self.store, range(DATABASES_MAX), spread)
@@ -64,14 +78,53 @@ class Realm:
             raise RedisError("ERR DB index is out of range")
         if number not in self._databases:
             spread = number in self._spread
+            main = self._main_partition(main_tag_of(number, spread=spread))
             self._databases[number] = Database(
-                self.store, number, self._id, self._cursors, spread=spread
+                self.store,
+                number,
+                self._id,
+                self.subscriptions,
+                self._cursors,
+                main=main,
+                spread=spread,
             )
         return self._databases[number]
 
     def all_databases(self) -> list[Database]:
         """Return all databases."""
         return [self.database(number) for number in range(DATABASES_MAX)]
+
+    def _main_partition(self, tag: bytes) -> Partition:
+        if tag not in self._main_partitions:
+            partition = Partition(self.store, tag, self._id, self.subscriptions, self._cursors)
+            self._main_partitions[tag] = partition
+        return self._main_partitions[tag]
+
+    async def listen(self) -> None:
+        """Watch the messages of all databases that the token may read, and wait until that begins.
+
+        This covers both layouts, because another gateway may serve a database that this one does
+        not.
+        """
+        if self.subscriptions.sources:
+            for tag in self.subscriptions.sources:
+                await self._main_partition(tag).listen()
+            return
+        sources = set()
+
+        async def try_to_listen(tag: bytes) -> None:
+            with unless_forbidden():
+                await self._main_partition(tag).listen()
+                sources.add(tag)
+
+        numbers = range(DATABASES_MAX)
+        tags = [main_tag_of(one, spread=spread) for one in numbers for spread in (False, True)]
+        await asyncio.gather(*map(try_to_listen, tags))
+        self.subscriptions.sources = frozenset(sources)
+
+    async def refresh_layouts(self) -> None:
+        """Notice the databases whose layout records have changed."""
+        await asyncio.gather(*(one.layout.refresh() for one in self._databases.values()))
 
     async def check(self) -> None:
         """Check that the cluster accepts the access token.
@@ -105,6 +158,7 @@ class Realm:
         await self.key_counts.close()
         for database in self._databases.values():
             await database.close()
+        await asyncio.gather(*(one.close() for one in self._main_partitions.values()))
         await self.store.close()
 
 
@@ -155,6 +209,9 @@ class Gateway(Generic[SessionT]):
             if entry.done() and not entry.cancelled() and entry.exception() is None
         }
 
+    def _subscriptions(self) -> list[Subscriptions]:
+        return [realm.subscriptions for realm in self._valid_realms().values()]
+
     async def sign_in(self, token: str) -> Realm:
         """Authenticate a client by its access token, and return the gateway's state for the token.
 
@@ -189,8 +246,8 @@ class Gateway(Generic[SessionT]):
             raise
 
     async def _open_realm(self, token: str) -> Realm:
-        credentials = self._target.credentials.for_caller(token)
-        realm = Realm(self._target._replace(credentials=credentials), self._spread)
+        target = self._target._replace(credentials=self._target.credentials.for_caller(token))
+        realm = Realm(target, self._spread, self._subscriptions)
         try:
             await realm.check()
         except BaseException as error:
@@ -213,6 +270,7 @@ class Gateway(Generic[SessionT]):
     async def _check(self, token: str, realm: Realm) -> None:
         try:
             await realm.check()
+            await realm.refresh_layouts()
         except RedisError:
             del self._realms[token]
             for session in list(self.sessions.values()):

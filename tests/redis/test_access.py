@@ -33,7 +33,8 @@ async def secure_gateway(certs, tmp_path, own="client", **tokens):
     """Run a gateway of a secure cluster; yields a function that makes a client for a token's name.
 
     The gateway itself has the token named "gateway", and the certificates in the folder `own`.
-    It yields the record of tokens, too.
+    It yields the record of tokens, too. With `spread`, a client uses a second gateway, which
+    spreads database 0.
     """
     async with (
         running_cluster(tmp_path, "", security=lambda: NodeSecurity(certs / "node")) as cluster,
@@ -46,11 +47,14 @@ async def secure_gateway(certs, tmp_path, own="client", **tokens):
         for token in made.values():
             await until(lambda t=token: not hasattr(guard.admit(t, "", "test"), "detail"), "known")
         url = f"kv://{made.get('gateway', '')}@{site.address}/?certs={certs / own}"
-        server = RedisServer(parse_url(url, timeout=60))
-        stack.push_async_callback(server.close)
-        port = await server.start("127.0.0.1", 0)
+        ports = {}
+        for spread in False, True:
+            server = RedisServer(parse_url(url, timeout=60), frozenset({0} if spread else ()))
+            stack.push_async_callback(server.close)
+            ports[spread] = await server.start("127.0.0.1", 0)
 
-        def client(name="", **options):
+        def client(name="", *, spread=False, **options):
+            port = ports[spread]
             password = made.get(name, name) or None
             db = Redis(
                 host="127.0.0.1", port=port, password=password, protocol=2, retry=ONCE, **options
@@ -171,6 +175,64 @@ async def test_clients_with_different_tokens_hear_each_other(certs, tmp_path):
             assert (await hearing.get_message(timeout=60))["data"] == b"x"
         await there.rpush("jobs", "x")
         assert await waiting == (b"jobs", b"x")
+
+
+async def test_a_subscriber_hears_the_databases_that_its_token_may_read(certs, tmp_path):
+    async with (
+        secure_gateway(certs, tmp_path, a=FIRST, b=EVERYTHING) as (client, _),
+        client("a", db=5).pubsub() as limited,
+        client("b").pubsub() as unlimited,
+    ):
+        await limited.subscribe("news")
+        await unlimited.subscribe("news", "private")
+        for hearing in limited, unlimited, unlimited:
+            assert (await hearing.get_message(timeout=60))["type"] == "subscribe"
+        assert await client("b", db=1).publish("news", "secret") == 1
+        assert (await unlimited.get_message(timeout=60))["data"] == b"secret"
+        assert await client("b").publish("news", "public") == 2
+        assert (await limited.get_message(timeout=60))["data"] == b"public"
+        assert await limited.get_message(timeout=1) is None
+        assert await client("a").pubsub_channels() == [b"news"]
+        assert await client("b").pubsub_numsub("news") == [(b"news", 2)]
+
+
+async def test_a_token_that_would_hear_nothing_cannot_subscribe(certs, tmp_path):
+    async with secure_gateway(certs, tmp_path, part={"read": [b"{redis:0}kpart:"]}) as (client, _):
+        with pytest.raises(ResponseError, match="messages of any database"):
+            await client("part").execute_command("SUBSCRIBE", "news")
+
+
+@pytest.mark.parametrize("is_limited_first", [False, True])
+@pytest.mark.parametrize(
+    ("spread", "rights"),
+    [
+        (False, FIRST),
+        (True, {"read": [b"{redis:0:"], "write": [b"{redis:0:"]}),
+        (True, {"write": [b""]}),
+    ],
+)
+async def test_a_limited_token_shares_no_database_with_the_other_layout(
+    certs, tmp_path, spread, rights, is_limited_first
+):
+    async with secure_gateway(certs, tmp_path, one=rights, both=EVERYTHING) as (client, _):
+        limited, unlimited = client("one", spread=spread), client("both", spread=not spread)
+        first, second = (limited, unlimited) if is_limited_first else (unlimited, limited)
+        await first.publish("news", "x")  # uses the database, and leaves it empty
+        with pytest.raises(ResponseError, match="--spread"):
+            await second.set("a", 2)
+
+
+async def test_a_subscriber_does_not_hear_a_database_that_it_may_only_write(certs, tmp_path):
+    rights = {"read": FIRST["read"], "write": [b""]}
+    async with (
+        secure_gateway(certs, tmp_path, app=rights) as (client, _),
+        client("app").pubsub() as hearing,
+    ):
+        await hearing.subscribe("news")
+        await hearing.get_message(timeout=60)
+        assert await client("app", db=1).publish("news", "secret") == 0
+        assert await client("app").publish("news", "public") == 1
+        assert (await hearing.get_message(timeout=60))["data"] == b"public"
 
 
 async def test_a_reset_forgets_who_the_client_is(certs, tmp_path):

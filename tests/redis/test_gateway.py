@@ -233,18 +233,6 @@ async def test_a_spread_database(gateways):
     assert await db.keys() == []
 
 
-async def test_messages_of_a_spread_database_reach_other_gateways(gateways):
-    ports = [await gateways.open(spread=frozenset({1})) for _ in range(2)]
-    here, there = [await gateways.client(port, db=1) for port in ports]
-    async with there.pubsub() as subscriber:
-        await subscriber.subscribe("news")
-        await subscriber.get_message(timeout=60)
-        await here.publish("news", "alone")
-        assert (await subscriber.get_message(timeout=60))["data"] == b"alone"
-        await here.pipeline().set("{news}:last", 1).publish("news", "with a key").execute()
-        assert (await subscriber.get_message(timeout=60))["data"] == b"with a key"
-
-
 async def test_unknown_commands_are_named(db):
     with pytest.raises(ResponseError, match="unknown command 'GEOADD'"):
         await db.geoadd("places", (13.4, 52.5, "Berlin"))
@@ -336,9 +324,10 @@ async def test_clients_share_batches(gateways, monkeypatch):
     port = await gateways.open()
     clients = [await gateways.client(port) for _ in range(8)]
     for client in clients:
-        await client.ping()
+        await client.dbsize()  # connects, and records the database's layout
     gateway = gateways.servers[0].gateway
     (store,) = gateway.stores
+    store.batches = 0
     commit, before, gate = store.commit, gateway.commands, asyncio.Event()
 
     async def commit_later(writes):

@@ -1,8 +1,7 @@
 """PUBLISH.
 
-The message is written in the same atomic batch as the other commands of its commit group, and
-reaches subscribers when that batch is committed. So a message in a ``MULTI`` is delivered only if
-the other commands have taken effect.
+The message reaches subscribers after its commit group has committed. So a message in a ``MULTI`` is
+delivered only if the other commands have taken effect.
 """
 
 from __future__ import annotations

@@ -11,12 +11,13 @@ from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.flushes import Flushes
 from kvstore.redis.execution.garbage import Sweeper
 from kvstore.redis.execution.partition import Partition
-from kvstore.redis.execution.subscriptions import Subscriptions
-from kvstore.redis.storage.records import DRAFT, HEAD, OWNER, partition_of, tag_of
+from kvstore.redis.storage.layouts import Layout
+from kvstore.redis.storage.records import DRAFT, HEAD, OWNER, heads_prefix, partition_of, tag_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
+    from kvstore.redis.execution.subscriptions import Subscriptions
     from kvstore.redis.storage.cursors import Cursors
     from kvstore.redis.storage.store import Store
 
@@ -34,21 +35,35 @@ class Database:
         store: The client of the cluster.
         number: The database's number.
         gateway: The id of this gateway.
+        subscriptions: The receivers of published messages.
         cursors: Maps the clients' SCAN cursors to scan positions.
+        main: The database's main partition. The caller closes it.
         spread: Whether the keys are spread over all nodes, instead of stored in one slot.
     """
 
     def __init__(
-        self, store: Store, number: int, gateway: bytes, cursors: Cursors, *, spread: bool
+        self,
+        store: Store,
+        number: int,
+        gateway: bytes,
+        subscriptions: Subscriptions,
+        cursors: Cursors,
+        *,
+        main: Partition,
+        spread: bool,
     ) -> None:
         self.number: Final = number
         self.spread: Final = spread
-        self.subscriptions: Final = Subscriptions()
+        self.layout: Final = Layout(store, number, spread=spread)
+        """A command claims it before it uses any key."""
         self.store: Final = store
         self.cursors: Final = cursors
         self._gateway = gateway
-        self._partitions: dict[int | None, Partition] = {}
-        self._prefix = b"{redis:%d:" % number if spread else tag_of(number) + HEAD
+        self._subscriptions = subscriptions
+        self._main = main
+        self._partitions: dict[int, Partition] = {}
+        """The other partitions of a spread database."""
+        self._prefix = heads_prefix(number, spread=spread)
         swept = [self._prefix] if spread else [tag_of(number) + kind for kind in (OWNER, DRAFT)]
         has_garbage = asyncio.Event()
         self.flushes: Final = Flushes(self.all_names, self.partition, has_garbage)
@@ -59,6 +74,7 @@ class Database:
     async def close(self) -> None:
         """Wait for running FLUSHDB commands to finish, then stop all background tasks."""
         await self.flushes.close()
+        await self.layout.close()
         self._sweeping.cancel()
         await asyncio.gather(*(one.close() for one in self._partitions.values()))
 
@@ -69,7 +85,7 @@ class Database:
             RedisError: the keys belong to different partitions (CROSSSLOT).
         """
         if not self.spread:
-            return self._partition(None)
+            return self._main
         numbers = {partition_of(name) for name in names} or {0}
         if len(numbers) > 1:
             raise RedisError(
@@ -78,20 +94,24 @@ class Database:
             )
         return self._partition(numbers.pop())
 
-    def _partition(self, number: int | None) -> Partition:
+    def _partition(self, number: int) -> Partition:
+        if number == 0:
+            return self._main
         found = self._partitions.get(number)
         if found is None:
             if len(self._partitions) > PARTITIONS_KEPT_MAX:
                 self._partitions = {n: p for n, p in self._partitions.items() if not p.idle}
             tag = tag_of(self.number, number)
-            found = Partition(self.store, tag, self._gateway, self.subscriptions, self.cursors)
+            found = Partition(
+                self.store, tag, self._gateway, self._subscriptions, self.cursors, self._main
+            )
             self._partitions[number] = found
         return found
 
     @property
     def waiting(self) -> int:
         """Number of blocked commands at this gateway, such as BRPOP."""
-        return sum([partition.waiting for partition in self._partitions.values()])
+        return sum([partition.waiting for partition in (self._main, *self._partitions.values())])
 
     async def all_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
         """Yield all keys with a prefix, page by page.

@@ -7,7 +7,8 @@ nodes about the same for one command as for ten.
 Read-only commands normally bypass the groups. They read a snapshot from the store and reply.
 
 A watch delivers the notifications of other gateways: published messages, and the keys that now have
-an item for a blocked command.
+an item for a blocked command. Subscribers cannot watch all partitions of a spread database, so its
+main partition stores all messages. Any other hands them over between its commit and its replies.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class Partition:
             itself.
         subscriptions: The receivers of published messages.
         cursors: The positions of open scans.
+        main: The database's main partition, unless this is that partition.
     """
 
     def __init__(
@@ -93,14 +95,17 @@ class Partition:
         gateway: bytes,
         subscriptions: Subscriptions,
         cursors: Cursors,
+        main: Partition | None = None,
     ) -> None:
         self.tag: Final = tag
         self._store = store
         self._gateway = gateway
         self._subscriptions = subscriptions
+        self._count_listeners = partial(subscriptions.count, (main or self).tag)
         self._cursors = cursors
+        self._main = main
         self._page_cache = PageCache(store, tag)
-        self._committer = Committer(store, tag, gateway, self._page_cache)
+        self._committer = Committer(store, tag, gateway, self._page_cache, is_main=main is None)
         self._queue: deque[Unit] = deque()
         """Units that wait for a group."""
         self._blocked: dict[Unit, None] = {}
@@ -191,7 +196,7 @@ class Partition:
         return CacheView(
             heads,
             self._page_cache.pages,
-            listeners=self._subscriptions.count,
+            listeners=self._count_listeners,
             read=self._page_cache.read,
             cursors=self._cursors,
             salt=self._committer.salt,
@@ -354,18 +359,35 @@ class Partition:
         try:
             await self._committer.commit(group)
             if group.tx.messages:
-                self._subscriptions.deliver(group.tx.messages)
+                await self._publish(group.tx.messages)
             self._expected = len(self._queue) + group.settle()
         except Exception as error:
             for name in group.tx.read_set | group.tx.heads.keys():
                 cache.heads.pop(name, None)
-            group.fail(answer_to(error), is_unknown=isinstance(error, OutcomeUnknown))
+            group.fail(
+                answer_to(error), is_unknown=isinstance(error, OutcomeUnknown | UnknownOutcome)
+            )
             asyncio.get_running_loop().call_later(PAUSE_S, self.refill_all)
             if not isinstance(error, KVError | RedisError):
                 log.exception("a command has failed in an unexpected way")
         finally:
             self._filled |= group.left
             self._page_cache.trim(group.tx)
+
+    async def _publish(self, messages: list[tuple[bytes, bytes]]) -> None:
+        """Deliver the messages of a group that has committed.
+
+        Raises:
+            UnknownOutcome: the main partition may not have stored them.
+        """
+        if self._main is None:
+            if self.tag in self._subscriptions.sources:  # a token may write what it may not read
+                self._subscriptions.deliver(messages)
+            return
+        answer = await self._main.write(lambda tx: tx.messages.extend(messages), [])
+        if isinstance(answer, RedisError):
+            log.warning("cannot publish the messages of a transaction", error=str(answer))
+            raise UnknownOutcome
 
     async def _clean(self) -> None:
         """Remove the stored pages of deleted collections, and of uncommitted large writes."""

@@ -87,10 +87,7 @@ async def hello(session: Session, *arguments: bytes) -> Any:
 async def select(session: Session, number: bytes) -> Any:
     """SELECT index."""
     assert session.realm is not None
-    session.realm.database(integer(number))
-    if integer(number) != session.number:
-        session.unsubscribe_all()
-        session.number = integer(number)
+    session.number = session.realm.database(integer(number)).number
     return OK
 
 

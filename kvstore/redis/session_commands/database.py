@@ -23,16 +23,18 @@ RANDOM_KEYS: Final = 1_000
 @session_command("dbsize", 1, in_multi="twin")
 async def dbsize(session: Session) -> Any:
     """DBSIZE. It reads all keys."""
-    return sum([len(names) async for names in session.database.all_names()])
+    database = await session.claimed_database()
+    return sum([len(names) async for names in database.all_names()])
 
 
 @session_command("keys", 2, in_multi="twin")
 async def keys(session: Session, pattern: bytes) -> Any:
     """KEYS pattern."""
     match = matcher(pattern)
+    database = await session.claimed_database()
     return [
         name
-        async for names in session.database.all_names(literal_prefix(pattern))
+        async for names in database.all_names(literal_prefix(pattern))
         for name in names
         if match(name)
     ]
@@ -41,14 +43,16 @@ async def keys(session: Session, pattern: bytes) -> Any:
 @session_command("randomkey", 1, in_multi="twin")
 async def randomkey(session: Session) -> Any:
     """RANDOMKEY. Chooses among the first `RANDOM_KEYS` keys of the database."""
-    names, _ = await session.database.page(b"", RANDOM_KEYS)
+    database = await session.claimed_database()
+    names, _ = await database.page(b"", RANDOM_KEYS)
     return random.choice(names) if names else None
 
 
 @session_command("flushdb", -1, in_multi="never")
 async def flushdb(session: Session, *_: bytes) -> Any:
     """FLUSHDB [ASYNC | SYNC]."""
-    await session.database.flushes.flush()
+    database = await session.claimed_database()
+    await database.flushes.flush()
     return OK
 
 
@@ -56,7 +60,9 @@ async def flushdb(session: Session, *_: bytes) -> Any:
 async def flushall(session: Session, *_: bytes) -> Any:
     """FLUSHALL [ASYNC | SYNC]."""
     assert session.realm is not None
-    flushes = [one.flushes.flush() for one in session.realm.all_databases()]
+    databases = session.realm.all_databases()
+    await asyncio.gather(*(one.layout.check() for one in databases))
+    flushes = [one.flushes.flush() for one in databases]
     for error in await asyncio.gather(*flushes, return_exceptions=True):  # wait for all of them
         if error is not None:
             raise error
@@ -66,7 +72,7 @@ async def flushall(session: Session, *_: bytes) -> Any:
 @session_command("scan", -2, in_multi="twin")
 async def scan(session: Session, cursor: bytes, *rest: bytes) -> Any:
     """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]."""
-    database = session.database
+    database = await session.claimed_database()
     wanted = Scan.read(database.cursors, cursor, rest, typed=True)
     prefix = literal_prefix(wanted.pattern)
     after = b""

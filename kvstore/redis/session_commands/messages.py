@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.errors import AuthError
 from kvstore.redis.errors import RedisError
 from kvstore.redis.protocol.patterns import matcher
 from kvstore.redis.protocol.replies import Push
 from kvstore.redis.session_table import session_command, unknown
+from kvstore.redis.storage.store import unless_forbidden
 
 if TYPE_CHECKING:
+    from kvstore.redis.execution.subscriptions import Subscriptions
     from kvstore.redis.session import Session
 
 LAST_UNSUBSCRIBE_DELAY_S: Final = 0.02
@@ -24,15 +24,17 @@ sleeps for another poll interval. RQ's workers would then often exit a minute la
 
 def _subscriber(name: str, *, patterns: bool) -> None:
     async def run(session: Session, *names: bytes) -> Any:
-        if patterns and session.database.spread:
-            raise RedisError(f"ERR {name.upper()} needs a database that is not spread")
+        await _listen(session)
         answers = []
         subscribers = _subscribers(session, patterns=patterns)
         own = session.patterns if patterns else session.channels
         for one in names:
             if patterns:
                 matcher(one)  # raises if it is too long
-            await _listen(session, one)
+            elif session.database.spread:
+                # Release 0.12 leaves the messages of a transaction in the partition of its keys.
+                with unless_forbidden():
+                    await session.database.partition([one]).listen()
             subscribers[one][session.receive] = None
             own[one] = None
             count = len(session.channels) + len(session.patterns)
@@ -42,14 +44,15 @@ def _subscriber(name: str, *, patterns: bool) -> None:
     session_command(name, -2, in_multi="never", many=True)(run)
 
 
-async def _listen(session: Session, channel: bytes) -> None:
-    """Start receiving the messages that other gateways publish to a channel."""
-    # A published message is stored in the partition (a group of Redis keys in one slot) that its
-    # transaction uses. So if the database has many partitions, watch two: the one that the
-    # channel's name hashes to, and the one for a PUBLISH whose transaction has no keys.
-    await session.database.partition([channel]).listen()
-    with suppress(AuthError):  # the token may be limited to the channel's partition
-        await session.database.partition([]).listen()
+async def _listen(session: Session) -> None:
+    """Start receiving the messages of other gateways and of other tokens."""
+    assert session.realm is not None
+    await session.realm.listen()
+    if not session.realm.subscriptions.sources:
+        raise RedisError(
+            "NOPERM this token may not read the messages of any database: it needs a whole "
+            "database, such as the prefix {redis:0}"
+        )
 
 
 def _unsubscriber(name: str, *, patterns: bool) -> None:
@@ -73,7 +76,8 @@ def _unsubscriber(name: str, *, patterns: bool) -> None:
 
 
 def _subscribers(session: Session, *, patterns: bool) -> Any:
-    subscriptions = session.database.subscriptions
+    assert session.realm is not None
+    subscriptions = session.realm.subscriptions
     return subscriptions.patterns if patterns else subscriptions.channels
 
 
@@ -86,15 +90,32 @@ _unsubscriber("punsubscribe", patterns=True)
 @session_command("pubsub", -2)
 async def pubsub(session: Session, what: bytes, *rest: bytes) -> Any:
     """PUBSUB CHANNELS [pattern] | NUMSUB [channel ...] | NUMPAT. Covers only this gateway."""
-    subscriptions = session.database.subscriptions
+    visible = await _visible_subscriptions(session)
     match what.upper():
         case b"CHANNELS":
             match = matcher(rest[0] if rest else b"*")
-            return [channel for channel in subscriptions.channels if match(channel)]
+            return [
+                *{channel: None for one in visible for channel in one.channels if match(channel)}
+            ]
         case b"NUMSUB":
-            counts = [(one, len(subscriptions.channels.get(one, ()))) for one in rest]
+            counts = [
+                (name, sum(len(one.channels.get(name, ())) for one in visible)) for name in rest
+            ]
             return [part for pair in counts for part in pair]
         case b"NUMPAT":
-            return len(subscriptions.patterns)
+            return len({pattern for one in visible for pattern in one.patterns})
         case _:
             raise unknown("PUBSUB", what)
+
+
+async def _visible_subscriptions(session: Session) -> list[Subscriptions]:
+    """Return the subscriptions of all tokens that may read no more databases than the client's.
+
+    The channel names of any other token could reveal something about a forbidden database.
+    """
+    assert session.realm is not None
+    own = session.realm.subscriptions
+    others = [other for other in own.of_all_tokens() if other is not own and other.sources]
+    if others:
+        await session.realm.listen()  # finds out what the client's token may read
+    return [own, *(other for other in others if other.sources <= own.sources)]

@@ -41,7 +41,8 @@ async def watch(session: Session, *names: bytes) -> Any:
     """WATCH key [key ...]."""
     if session.queued is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
-    partition = session.database.partition(names)
+    database = await session.claimed_database()
+    partition = database.partition(names)
     for name, watched in zip(names, await partition.watch(names), strict=True):
         session.watched.setdefault(name, (partition, watched))
     return OK
@@ -122,7 +123,9 @@ async def _execute(
     for one, arguments in calls:
         with suppress(RedisError):  # the command gets this error when it runs
             names += one.keys_of(arguments)
-    partition = session.realm.database(number).partition([*names, *watched])
+    database = session.realm.database(number)
+    await database.layout.claim()
+    partition = database.partition([*names, *watched])
     if any(where is not partition for where, _ in watched.values()):
         raise _too_many_databases()
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.common.log import get_logger
 from kvstore.common.tasks import start_logged
 from kvstore.errors import AuthError, KVError
-from kvstore.redis.storage.records import HEAD, tag_of
+from kvstore.redis.storage.records import heads_prefix, is_head
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -74,8 +74,7 @@ class KeyCounts:
 
     async def _count(self, number: int) -> int:
         """Update the key count of one database. Return the number of store records scanned."""
-        # The partitions of a spread database share only the beginning of their tags.
-        prefix = tag_of(number)[:-1] + b":" if number in self._spread else tag_of(number) + HEAD
+        prefix = heads_prefix(number, spread=number in self._spread)
         keys = 0
         records = 0
         cursor = None
@@ -85,7 +84,7 @@ class KeyCounts:
                     prefix, limit=PAGE_KEYS, cursor=cursor, values=False
                 )
                 records += len(page.keys)
-                keys += sum(map(_is_head, page.keys))
+                keys += sum(map(is_head, page.keys))
                 cursor = page.cursor
                 if cursor is None:
                     self._counts[number] = keys
@@ -96,8 +95,3 @@ class KeyCounts:
                 del self._counts[number]  # so that the nodes do not log a refusal at each count
             log.debug("cannot count the keys of a database", database=number, error=str(error))
         return records
-
-
-def _is_head(key: str | bytes) -> bool:
-    raw = key.encode() if isinstance(key, str) else key
-    return raw.partition(b"}")[2].startswith(HEAD)

@@ -45,7 +45,9 @@ _decode_part = msgspec.msgpack.Decoder(bytes).decode
 _decode_messages = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 
 
-async def prepare(store: Store, tag: bytes, gateway: bytes, tx: Transaction) -> list[Write]:
+async def prepare(
+    store: Store, tag: bytes, gateway: bytes, tx: Transaction, *, is_main: bool
+) -> list[Write]:
     """Return the write that notifies other Redis gateways of ``tx``, or [] if none is needed.
 
     The notification holds the messages that ``tx`` published, the keys that have new items for
@@ -57,21 +59,23 @@ async def prepare(store: Store, tag: bytes, gateway: bytes, tx: Transaction) -> 
         tag: The key prefix of the partition (group of Redis keys) in which ``tx`` runs.
         gateway: The id of this gateway.
         tx: The transaction that is about to commit.
+        is_main: Whether this is the database's main partition. Any other leaves out the messages.
     """
+    messages = tx.messages if is_main else []
     filled = [name for name in tx.filled if tx.heads.get(name) is not None]  # not emptied again
     if deleted := tx.deleted_streams():
         # A blocked XREADGROUP must fail when its stream is deleted. No item depends on that, so the
         # names are left out if they would make the record too long to commit.
-        complete = Notification(gateway, tx.messages, filled + deleted)
+        complete = Notification(gateway, messages, filled + deleted)
         if len(record := encode(complete)) <= VALUE_BYTES_MAX:
             return [Put(tag + NOTIFICATION, msgspec.Raw(record))]
     if not tx.messages and not filled:
         return []
-    record = encode(Notification(gateway, tx.messages, filled))
-    if len(record) > VALUE_BYTES_MAX and tx.messages:
-        overflow = await _store_overflow(store, tag, gateway, tx.messages)
+    record = encode(Notification(gateway, messages, filled))
+    if len(record) > VALUE_BYTES_MAX and messages:
+        overflow = await _store_overflow(store, tag, gateway, messages)
         room = VALUE_BYTES_MAX - len(encode(Notification(overflow, [], filled)))
-        record = encode(Notification(overflow, _shortest(tx.messages, room), filled))
+        record = encode(Notification(overflow, _shortest(messages, room), filled))
     return [Put(tag + NOTIFICATION, msgspec.Raw(record))]
 
 

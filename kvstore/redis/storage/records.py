@@ -2,7 +2,8 @@
 
 Every record of a *partition* begins with the same ``{tag}``, so all of them are in one slot and one
 atomic batch can change any of them. A database is one partition. A *spread* database has
-`SPREAD_PARTITIONS`, and a key belongs to one of them by the rule of Redis Cluster.
+`SPREAD_PARTITIONS`, and a key belongs to one of them by the rule of Redis Cluster. Its first
+one, or the only one of another database, is the *main* partition, which has the published messages.
 
 ==========================  ==================================================================
 ``{redis:0}k`` key          the *head* of a Redis key: its value, or the roots of its B+ trees
@@ -12,6 +13,7 @@ atomic batch can change any of them. A database is one partition. A *spread* dat
 ``{redis:0}a`` key          an *absence*: a client watches this key, which does not exist
 ``{redis:0}n``              the last *notification* to the other gateways
 ``{redis:0}m`` id, number   expires soon: the *overflow* of a notification with long messages
+``{redis:0}f`` layout       the database has this *layout*: ``single`` or ``spread`` (`layouts`)
 ``{redis:0}t``              never stored: gateways take turns at this key
 ``{redis:0}l``              expires soon: the *lock* of the partition
 ``{redis:0}w``              expires soon: a *demand* that all gateways take turns
@@ -49,6 +51,7 @@ DRAFT: Final = b"d"
 ABSENCE: Final = b"a"
 NOTIFICATION: Final = b"n"
 OVERFLOW: Final = b"m"
+LAYOUT: Final = b"f"
 TURN: Final = b"t"
 LOCK: Final = b"l"
 DEMAND: Final = b"w"
@@ -202,3 +205,32 @@ def tag_of(database: int, partition: int | None = None) -> bytes:
     if partition is None:
         return b"{redis:%d}" % database
     return b"{redis:%d:%04x}" % (database, partition)
+
+
+def main_tag_of(database: int, *, spread: bool) -> bytes:
+    """Return the prefix of the keys that store the main partition of a Redis database."""
+    return tag_of(database, 0 if spread else None)
+
+
+def prefix_of(database: int, *, spread: bool) -> bytes:
+    """Return the prefix of all records of a Redis database.
+
+    >>> prefix_of(1, spread=False), prefix_of(1, spread=True)
+    (b'{redis:1}', b'{redis:1:')
+    """
+    return b"{redis:%d:" % database if spread else tag_of(database)
+
+
+def heads_prefix(database: int, *, spread: bool) -> bytes:
+    """Return the longest prefix that all heads of a database share.
+
+    In a spread database, all other records have it too (see `is_head`).
+    """
+    prefix = prefix_of(database, spread=spread)
+    return prefix if spread else prefix + HEAD
+
+
+def is_head(key: str | bytes) -> bool:
+    """Return whether the key of a database's record is that of a head."""
+    raw = key.encode() if isinstance(key, str) else key
+    return raw.partition(b"}")[2].startswith(HEAD)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from kvstore.client import AsyncClient, ClientCore
@@ -16,10 +17,11 @@ from kvstore.client.lowlevel import (
 )
 from kvstore.cluster.operations import Absent, Atomic, Conflict, Done, Found, Get
 from kvstore.cluster.records import decode_record
+from kvstore.errors import AuthError
 from kvstore.redis.storage.clock import Clock
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from kvstore.client import AsyncWatch
     from kvstore.client.lowlevel import Outcome, Target
@@ -139,6 +141,16 @@ class Store:
         The watch starts when the ``async with`` block is entered.
         """
         return self.client.watch(key)
+
+
+@contextmanager
+def unless_forbidden() -> Iterator[None]:
+    """Skip the rest of the block if the access token is valid, but lacks the right for a call."""
+    try:
+        yield
+    except AuthError as error:
+        if error.reason != "forbidden":
+            raise
 
 
 def _record(outcome: Outcome, key: bytes) -> Record | None:
