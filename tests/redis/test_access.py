@@ -164,6 +164,7 @@ async def test_a_token_for_metrics_runs_no_scripts(certs, tmp_path):
         assert await client("app").eval("return 1", 0) == 1
 
 
+@pytest.mark.long
 async def test_clients_with_different_tokens_hear_each_other(certs, tmp_path):
     async with secure_gateway(certs, tmp_path, a=FIRST, b=EVERYTHING) as (client, _):
         here, there = client("a"), client("b")
@@ -177,6 +178,7 @@ async def test_clients_with_different_tokens_hear_each_other(certs, tmp_path):
         assert await waiting == (b"jobs", b"x")
 
 
+@pytest.mark.long
 async def test_a_subscriber_hears_the_databases_that_its_token_may_read(certs, tmp_path):
     async with (
         secure_gateway(certs, tmp_path, a=FIRST, b=EVERYTHING) as (client, _),
@@ -222,6 +224,7 @@ async def test_a_limited_token_shares_no_database_with_the_other_layout(
             await second.set("a", 2)
 
 
+@pytest.mark.long
 async def test_a_subscriber_does_not_hear_a_database_that_it_may_only_write(certs, tmp_path):
     rights = {"read": FIRST["read"], "write": [b""]}
     async with (

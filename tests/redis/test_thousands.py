@@ -15,7 +15,7 @@ MANY = 5_000
 @pytest.mark.long
 async def test_keys(gateways, db):
     names = [f"key:{number}" for number in range(MANY)]
-    assert await db.ping()
+    assert await db.dbsize() == 0  # connects, and records the layout of the database
     (store,) = gateways.servers[0].gateway.stores
     before = store.batches
     assert await db.mset(dict.fromkeys(names, "x"))
