@@ -580,7 +580,9 @@ class Bootstrap:
             return
         if self._services is not None and node == self._nodes[0]:
             self._backups(self._services).remember(node)
-        with self._administrator.token(self._url):
+        # The token is revoked when the node has left, and can no longer be asked.
+        staying = [other for other in self._nodes if other != node] or [node]
+        with self._administrator.token("kv://" + ",".join(other.address for other in staying)):
             for which in self._leavers(node):
                 self._administrator.run("leave", "--url", self._url, *which, visible=True)
         print(f"{node.name} {self._runner.stop(node)}")

@@ -347,7 +347,7 @@ def _settings(options: list[str]) -> dict[str, Any]:
     for option in options:
         if option.startswith("--"):
             name, equals, value = option.removeprefix("--").partition("=")
-            name = name.replace("-", "_")
+            name = "replicas" if name == "copies" else name.replace("-", "_")
             settings[name] = value if equals else True
         elif not name:
             raise UsageError(f"{option!r} is not an option of `kvstore serve`: these begin with --")

@@ -218,6 +218,14 @@ def test_a_secure_cluster(bootstrap):
 
 
 @pytest.mark.long
+def test_the_first_node_leaves_a_secure_cluster(bootstrap):
+    assert bootstrap.run("--secure", *bootstrap.hosts[:2], *SMALL, "--copies", "1").returncode == 0
+    left = bootstrap.run("--leave", "n1")
+    assert left.returncode == 0, left.stderr
+    assert "n1 stopped" in left.stdout
+
+
+@pytest.mark.long
 def test_a_node_that_cannot_start_is_named_with_its_log(bootstrap: Bootstrap) -> None:
     port = int(bootstrap.hosts[1].split(":")[1])
     with socket.create_server(("127.0.0.1", port)):

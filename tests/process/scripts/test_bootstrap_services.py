@@ -111,7 +111,9 @@ def test_an_open_cluster_grows_keeps_its_backups_and_is_never_founded_again(tmp_
         first, second = machines.hosts
 
         backups = "--backup", "/var/backups/nightly", "--continuous-backup", "/var/backups/points"
-        operator.run("--service", "--insecure", *backups, first, "--", "--slot-count", "4")
+        operator.run(
+            "--service", "--insecure", *backups, first, "--", "--slot-count=4", "--copies=1"
+        )
         assert "anybody can use n1" in operator.run(first, status=1)
         assert not (operator.folder / "certs").exists()
 
