@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
@@ -43,17 +43,24 @@ _BIN_LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
 """The three type codes of a byte string in MessagePack, and the size of the length that follows."""
 
 
-class Form(NamedTuple):
-    """The body of a PUT, converted to the form in which it is stored.
+def media_type(header: str) -> str:
+    """Return the type in a `Content-Type` header, without its parameters; "" for an empty header.
 
-    Attributes:
-        packed: The value, encoded as MessagePack. A JSON or MessagePack body is stored as the
-            object that it describes. Any other body is stored as a byte string.
-        content_type: The content type of the body; empty for a JSON or MessagePack body.
+    Raises:
+        ProblemError: the header is malformed or too long.
     """
-
-    packed: bytes
-    content_type: str
+    name = header.partition(";")[0].strip().lower()
+    if header and (
+        len(header) > CONTENT_TYPE_BYTES_MAX
+        or not _PRINTABLE.fullmatch(header)
+        or not _TYPE.fullmatch(name)
+    ):
+        raise ProblemError(
+            "bad-header",
+            f"Content-Type is {header!r:.80}; it must be like text/plain, in at most "
+            f"{CONTENT_TYPE_BYTES_MAX} ASCII characters.",
+        )
+    return name
 
 
 @lru_cache(64)
@@ -66,25 +73,12 @@ def structured_type(header: str) -> str | None:
         ProblemError: the header is malformed or too long, or it declares JSON in an encoding other
             than UTF-8.
     """
-    if not header:
-        return None
-    name, _, parameters = header.partition(";")
-    name = name.strip().lower()
-    if (
-        len(header) > CONTENT_TYPE_BYTES_MAX
-        or not _PRINTABLE.fullmatch(header)
-        or not _TYPE.fullmatch(name)
-    ):
-        raise ProblemError(
-            "bad-header",
-            f"Content-Type is {header!r:.80}; it must be like text/plain, in at most "
-            f"{CONTENT_TYPE_BYTES_MAX} ASCII characters.",
-        )
+    name = media_type(header)
     if name in _MSGPACK_NAMES:
         return MSGPACK
     if name != JSON:
         return None
-    charset = re.search(r"charset\s*=\s*\"?([^\s\";]*)", parameters, re.IGNORECASE)
+    charset = re.search(r"charset\s*=\s*\"?([^\s\";]*)", header, re.IGNORECASE)
     if charset is not None and charset[1].lower() not in ("utf-8", "utf8", "us-ascii"):
         raise ProblemError("unsupported-media-type", "JSON must be sent as UTF-8.")
     return JSON
@@ -136,18 +130,16 @@ def dump_list(
     return b"".join((before, msgpack.Packer().pack_array_header(len(encoded)), *encoded, after))
 
 
-def stored_form(header: str, body: bytes) -> Form:
-    """Convert the `Content-Type` header and the body of a PUT to the value to store.
+def stored_value(form: str | None, body: bytes) -> bytes:
+    """Convert the body of a PUT to the MessagePack value to store.
+
+    `form` is `JSON` or `MSGPACK`, or None for a body that is stored as bytes.
 
     Raises:
-        ProblemError: the header is invalid, the body is not valid for its content type, or the
-            value is too large.
+        ProblemError: the body is not valid in its format, or the value is too large.
     """
-    form = structured_type(header)
     try:
-        if form is None:
-            return Form(pack_value(body), header or RAW)
-        return Form(pack_value(load(form, body)), "")
+        return pack_value(body if form is None else load(form, body))
     except ValueTooLarge as error:
         raise ProblemError("too-large", f"{error}.") from None
     except BadRequest as error:

@@ -141,8 +141,16 @@ class Query(dict[str, bytes]):
             return float(text)
         raise ProblemError(
             "bad-parameter",
-            f"{name!r} is {text!r:.40}; it must be a number of seconds over 0, up to {most:g}.",
+            f"{name!r} is {text!r:.40}; it must be a number of seconds over 0, up to {most:.15g}.",
         )
+
+    def is_set(self, name: str) -> bool:
+        """Return whether a parameter is 1 or true. If it is absent, it counts as 0.
+
+        Raises:
+            ProblemError: it is not 0, 1, false or true.
+        """
+        return self.choice(name, "0", ("0", "false", "1", "true")) in ("1", "true")
 
     def choice(self, name: str, default: str, allowed: Collection[str]) -> str:
         """Return a parameter that must be one of a few words.

@@ -47,7 +47,7 @@ from kvstore.common.setting_values import split_address
 from kvstore.errors import BadRequest, CorruptValue, KVError, SetupError
 from kvstore.http.batch import _parse
 from kvstore.http.conditions import parse_range, parse_tags
-from kvstore.http.forms import JSON, MSGPACK, negotiate, stored_form, structured_type
+from kvstore.http.forms import JSON, MSGPACK, negotiate, stored_value, structured_type
 from kvstore.http.idempotency import operation_id_of
 from kvstore.http.problems import ProblemError
 from kvstore.http.targets import Query, decode_percent, split_target
@@ -207,7 +207,7 @@ def headers(mutator: Mutator) -> bool | None:
     with suppress(ProblemError):
         structured_type(text)
     with suppress(ProblemError):
-        stored_form(text, b'{"a": 1}')
+        stored_value(structured_type(text), b'{"a": 1}')
         return True
 
 

@@ -341,6 +341,16 @@ async def test_a_counter_can_expire_and_a_put_can_keep_that(http: Harness) -> No
     assert (read.json, read.headers["x-kv-expires-at"]) == (7, expiry)
 
 
+async def test_raw_stores_json_as_bytes(http: Harness) -> None:
+    body = b'{"a":  1,}'
+    await http.ask("PUT", "/v1/kv/k?raw=1", body, Content_Type=JSON)
+    read = await http.ask("GET", "/v1/kv/k")
+    assert (read.body, read.headers["content-type"]) == (body, JSON)
+    assert "vary" not in read.headers  # by this the dashboard tells bytes from other values
+    refused = await http.ask("PUT", "/v1/kv/k?raw=1", body, Content_Type="json")
+    assert refused.problem == "bad-header"
+
+
 async def test_touch_sets_and_removes_a_time_to_live(http: Harness) -> None:
     made = await http.ask("PUT", "/v1/kv/k", b"v", Content_Type="text/plain")
     touched = await http.ask("POST", "/v1/kv/k/touch?ttl=60")
