@@ -2,6 +2,7 @@
 // line ends as LF there, and a byte-order mark not at all. What was not edited must stay as it was.
 
 const BOM = "\uFEFF";
+export const HEX_BYTES_MAX = 4096;
 
 // The text as a text field shows it.
 export const forEditing = (stored) => stored.replace(/^\uFEFF/, "").replace(/\r\n?/g, "\n");
@@ -39,14 +40,17 @@ export function pretty(json) {
 // The text in a JSON string, which may be cut off anywhere.
 export const unquoted = (json) => JSON.parse(`${/^"(?:[^"\\]+|\\u[0-9a-f]{4}|\\[^u])*/.exec(json)[0]}"`);
 
-// Whether a text is more likely meant as JSON than as text: an object or a list.
-export function looksLikeJson(text) {
+export function isJson(text) {
   try {
-    return typeof JSON.parse(text) === "object" && text.trim() !== "null";
+    JSON.parse(forEditing(text));
+    return true;
   } catch {
     return false;
   }
 }
+
+// Whether a text is an object or a list in JSON.
+export const looksLikeJson = (text) => /^\s*[{[]/.test(text) && isJson(text);
 
 // The text of some bytes; null if they are not text. The start of a value may end within a character.
 export function decode(body, isWhole) {
@@ -60,12 +64,12 @@ export function decode(body, isWhole) {
 
 export function hex(body) {
   const lines = [];
-  for (let at = 0; at < Math.min(body.length, 4096); at += 16) {
+  for (let at = 0; at < Math.min(body.length, HEX_BYTES_MAX); at += 16) {
     const row = [...body.subarray(at, at + 16)];
     const codes = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ").padEnd(48);
     const text = row.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
     lines.push(`${at.toString(16).padStart(6, "0")}  ${codes} ${text}`);
   }
-  if (body.length > 4096) lines.push("…");
+  if (body.length > HEX_BYTES_MAX) lines.push("…");
   return lines.join("\n");
 }

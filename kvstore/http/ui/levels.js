@@ -1,14 +1,14 @@
 // Reads one level of keys, and shows the path that leads to it.
 
 import { entriesOf, pageOf } from "./api.js";
-import { $, element, sortKey } from "./text.js";
+import { $, element, inKeyOrder, keyText } from "./text.js";
 
 // Returns a page like `entriesOf`, in which a group is an entry with `isGroup`. A level has only
 // names, so type, size and preview come from one more request for each run of adjacent keys.
 export async function levelOf(query) {
   const page = await pageOf(query);
   const entries = [...page.keys.map((key) => ({ key })), ...page.groups.map((key) => ({ key, isGroup: true }))];
-  entries.sort((one, other) => (sortKey(one) < sortKey(other) ? -1 : 1));
+  entries.sort(inKeyOrder);
   if (page.slots_skipped) return { ...page, entries }; // each further request would wait for those slots
   const runs = [[]];
   for (const entry of entries) {
@@ -27,8 +27,8 @@ async function addDetails(prefix, run) {
 
 // Shows a button for each part of the prefix, and marks the separator; null stands for a search.
 export function showPath(prefix, separator) {
-  const step = (text, to) => element("button", { type: "button", class: "quiet", prefixOfLevel: to, ariaCurrent: to === prefix ? "location" : null }, text);
+  const step = (text, to) => element("button", { type: "button", class: "quiet", "data-group": to, ariaCurrent: to === prefix ? "location" : null }, text);
   const parts = [...prefix.matchAll(/[^:/]*[:/]/g)];
-  $("path").replaceChildren(step("All keys", ""), ...parts.map(({ 0: part, index }) => step(part, prefix.slice(0, index) + part)));
+  $("path").replaceChildren(step("All keys", ""), ...parts.map(({ 0: part, index }) => step(keyText(part), prefix.slice(0, index) + part)));
   for (const button of $("separators").querySelectorAll("button")) button.ariaPressed = String(button.value === separator);
 }

@@ -1,7 +1,7 @@
 // The processes of a local cluster (`kvstore up`): what can be done to each, and what a small steady
 // load notices of it.
 
-import { $, count, element, milliseconds, show } from "./text.js";
+import { $, count, element, milliseconds, show, withCode } from "./text.js";
 
 const ACTIONS = { running: ["kill", "freeze"], frozen: ["thaw", "kill"] };
 
@@ -34,6 +34,8 @@ $("nodes-section").addEventListener("click", async (event) => {
   const { action, of } = button.dataset;
   $("local-note").textContent = `${action} ${of} …`;
   $("local-note").focus({ preventScroll: true }); // the button may become another one, such as "kill"
-  const answer = await fetch(cluster.control, { method: "POST", body: JSON.stringify({ action, node: of }) });
-  $("local-note").textContent = (await answer.json()).note;
+  const { note } = await fetch(cluster.control, { method: "POST", body: JSON.stringify({ action, node: of }) })
+    .then((answer) => answer.json())
+    .catch(() => ({ note: "`kvstore up` does not answer." }));
+  show($("local-note"), withCode(note));
 });

@@ -1,54 +1,69 @@
 // Keeps one stream open while the page can be seen, and passes each update to all parts of the page.
+//
+// A report is only true for a moment. When the next one does not come, everything that it says about
+// the present is removed from `state` itself, so that nothing can draw it again.
 
 import { follow, token } from "./api.js";
 import { startBrowser } from "./data.js";
 import { showCharts } from "./charts.js";
 import { showEvents } from "./events.js";
+import { refreshList } from "./list.js";
 import { showLocal } from "./local.js";
 import { groupByMachine, showNodes } from "./nodes.js";
 import { showRing } from "./ring.js";
 import { showServices } from "./services.js";
-import { $, duration, element, show } from "./text.js";
+import { $, duration, element, plain, show, withCode } from "./text.js";
 import "./usage.js";
 
 const RETRY_MS = 1000;
+const SILENCE_MS = 5000; // a node reports at least every two seconds
 
 // The newest report of the cluster, the last hour of each node, and what the user has chosen.
 const state = { nodes: [], machines: [], advice: [], history: {}, events: [], chosen: null, located: null };
 let stream = null;
-let silentSince = 0;
+let heardAt = 0; // when the last report came, or the wait for the first one began
+let others = []; // the other nodes that were up then
 let loading = null;
 
 function take(update) {
-  silentSince = 0;
-  $("board").classList.remove("old");
+  heardAt = Date.now();
+  others = update.nodes.filter((node) => node.name !== update.node && node.state !== "dead");
+  $("board").hidden = false;
+  $("sign-in").hidden = true;
   for (const [name, samples] of Object.entries(update.history)) {
     const known = update.complete ? [] : (state.history[name] ?? []);
     const last = known.at(-1)?.[0] ?? 0; // the stream repeats the last seconds
     update.history[name] = [...known, ...samples.filter(([at]) => at > last)].slice(-720);
   }
-  Object.assign(state, update, groupByMachine(update));
-  const drawn = draw();
+  Object.assign(state, update, groupByMachine(update), { isOld: false });
+  refreshList(state);
+  const drawn = Promise.all([draw(), showServices(state)]);
   // The page would jump if it was seen while it fills. But during an outage the keys may take long.
-  loading ??= Promise.allSettled([drawn, startBrowser(state, draw)]).then(reveal);
+  loading ??= Promise.allSettled([drawn, startBrowser(locate)]).then(reveal);
   if (state.level === "problem") reveal();
 }
 
 const reveal = () => $("board").classList.remove("loading");
 
 function draw() {
-  $("board").hidden = false;
-  $("sign-in").hidden = true;
-  $("cluster").textContent = `${state.cluster} · seen by ${state.node}`;
-  document.title = `${state.level === "good" ? "" : "⚠ "}${state.cluster}`;
-  const [worst, ...others] = state.diagnosis;
-  say(state.level, state.headline, worst ? explain({ ...worst, cause: "" }) : []);
-  show($("problems"), others.map((problem) => element("li", { class: problem.level }, explain(problem))));
+  const [worst, ...lesser] = state.diagnosis;
+  const advice = worst ? explain({ ...worst, cause: "" }) : [];
+  say(state.level, plain(state.headline), state.isOld && state.level ? linksToOthers() : advice);
+  show($("problems"), lesser.map((problem) => element("li", { class: problem.level }, explain(problem))));
   show($("recommendations"), state.advice.map((advice) => element("li", {}, withCommands(`Advice: ${inFull(advice)}`))));
+  if (!state.cluster) return null; // there was no report yet
+  $("cluster").textContent = `${state.cluster} · seen by ${state.node}`;
+  $("board").classList.toggle("old", state.isOld);
   showRing(state);
   showCharts(state);
   showEvents(state);
-  return Promise.all([showServices(state), showLocal(state).then(() => showNodes(state))]);
+  showNodes(state);
+  return showLocal(state).then(() => showNodes(state));
+}
+
+function locate(place) {
+  state.located = place;
+  showRing(state);
 }
 
 const sentence = (effect, remedy) => [effect, remedy].filter(Boolean).join(": ");
@@ -61,8 +76,8 @@ function explain(problem) {
   return [...withCommands(`${inFull({ ...problem, remedy: "" })}.`), element("ul", { class: "steps" }, steps)];
 }
 
-// Shows what stands in backticks as code. A `kvstore` command gets a button that copies it.
-const withCommands = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? command(part) : part)).filter(Boolean);
+// A `kvstore` command gets a button that copies it.
+const withCommands = (text) => withCode(text, command);
 const command = (text) => element("span", { class: "command" }, element("code", {}, text),
   text.startsWith("kvstore ") && element("button", { type: "button", class: "quiet", "aria-label": `Copy ${text}` }, "Copy"));
 
@@ -98,36 +113,48 @@ let spoken = "";
 
 function say(level, text, advice = []) {
   if ($("verdict").textContent !== text) $("verdict").textContent = text;
-  const state = level + text.replace(/[\d.,~]+/g, "");
-  if (spoken !== state) $("spoken").textContent = text;
-  spoken = state;
+  const gist = level + text.replace(/[\d.,~]+/g, "");
+  if (spoken !== gist) $("spoken").textContent = text;
+  spoken = gist;
+  const name = state.cluster ?? "ringkv";
+  document.title = { good: name, "": document.hidden ? `${name} (paused)` : name }[level] ?? `⚠ ${name}`;
   $("state").className = level;
   show($("advice"), advice);
 }
 
-function saySilence() {
-  silentSince ||= Date.now();
-  const others = state.nodes.filter((node) => node.name !== state.node && node.state !== "dead");
-  const links = others.slice(0, 5).flatMap((node) => [element("a", { href: `${location.protocol}//${node.http_address}/` }, node.name), " "]);
-  say("problem", `${state.node ?? "This node"} has not answered for ${duration((Date.now() - silentSince) / 1000)}`,
-    links.length ? ["Other nodes may still be up. Try: ", ...links] : []);
-  show($("problems"));
-  show($("recommendations"));
-  $("board").classList.add("old");
-  for (const node of others) node.state = "not known";
-  for (const node of state.nodes.filter((one) => one.name === state.node)) node.state = "silent";
-  for (const machine of state.machines) machine.stops_slots = null;
-  showLocal(state).then(() => showNodes(state));
+// Shows `headline` in place of all that the last report said about the present.
+function forgetReport(level, headline) {
+  const unknown = (node) => ({ ...node, state: level && node.name === state.node ? "silent" : "not known", figures: null, stops_slots: null });
+  Object.assign(state, {
+    level, headline, isOld: true, diagnosis: [], advice: [], moves: {},
+    nodes: state.nodes.map(unknown),
+    machines: state.machines.map((machine) => ({ ...machine, stops_slots: null })),
+  });
+  draw();
 }
 
+function saySilence() {
+  forgetReport("problem", `${state.node ?? "This node"} has not answered for ${duration((Date.now() - heardAt) / 1000)}`);
+  if (state.cluster) reveal();
+}
+
+function linksToOthers() {
+  const links = others.slice(0, 5).flatMap((node) => [element("a", { href: `${location.protocol}//${node.http_address}/` }, node.name), " "]);
+  return links.length ? ["Other nodes may still be up. Try: ", ...links] : [];
+}
+
+// A frozen node, or one behind a broken network, neither sends nor closes the stream.
+setInterval(() => stream && !document.hidden && Date.now() - heardAt > SILENCE_MS && saySilence(), 1000);
+
 async function run() {
+  heardAt = Date.now();
   while (!document.hidden) {
     stream = new AbortController();
     try {
-      await follow("v1/cluster/live", stream.signal, take);
+      await follow("v1/cluster/live", stream, take);
     } catch (error) {
       if (error.status === 401 || error.status === 403) {
-        askForToken(token.get() ? error.message : "");
+        askForToken(token.get() ? plain(error.message) : "");
         break;
       }
     }
@@ -140,7 +167,7 @@ async function run() {
 
 function askForToken(why) {
   token.forget();
-  say("", "Sign in to see this cluster");
+  forgetReport("", "Sign in to see this cluster");
   $("board").hidden = true;
   $("sign-in").hidden = false;
   $("sign-in-error").textContent = why;
@@ -155,6 +182,9 @@ $("sign-in").addEventListener("submit", (event) => {
 });
 
 document.addEventListener("visibilitychange", () => {
+  if (!$("sign-in").hidden) return;
+  heardAt = Date.now();
+  forgetReport("", "Connecting …");
   if (document.hidden) stream?.abort();
   else if (!stream) run();
 });

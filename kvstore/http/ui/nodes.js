@@ -1,7 +1,7 @@
 // The table of nodes, in the words of `kvstore status`. In a local cluster each row has buttons that
 // kill, freeze and start its node. If nodes share machines, each machine has a row above its nodes.
 
-import { $, bytes, colour, count, duration, element, milliseconds, plural, show } from "./text.js";
+import { $, bytes, colour, count, duration, element, milliseconds, plain, plural, show } from "./text.js";
 
 const COLUMNS = [
   ["Node", ""], ["State", ""], ["Zone", ""], ["Slots led", "number"], ["Keys", "number"], ["Disk", "number"],
@@ -86,14 +86,14 @@ function stateOf(node) {
   if (node.state === "dead") return element("span", { class: "problem" }, `${node.away ? "away" : "dead"} for ${since}`);
   if (node.state !== "alive") return element("span", { class: "warning" }, node.state);
   if (node.leaving) return element("span", { class: "warning" }, "leaving");
-  if (node.figures && !node.figures.ready) return element("span", { class: "warning", title: node.figures.not_ready_reason }, "not ready");
+  if (node.figures && !node.figures.ready) return element("span", { class: "warning", title: plain(node.figures.not_ready_reason) }, "not ready");
   return element("span", { class: "good" }, "alive");
 }
 
 function stopOf(node) {
   if (["dead", "not known"].includes(node.state) || node.stops_slots === null) return "–";
   if (!node.must_stay) return element("span", { class: "good" }, "yes");
-  return element("span", { class: "warning", title: node.must_stay }, "no");
+  return element("span", { class: "warning", title: plain(node.must_stay) }, "no");
 }
 
 function certificateOf(figures) {

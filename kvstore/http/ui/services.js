@@ -1,7 +1,7 @@
 // The replicas and gateways of language models. They are not part of the cluster, but announce
 // themselves in it, with keys that expire when they die.
 
-import { ask } from "./api.js";
+import { askJson } from "./api.js";
 import { $, element, show } from "./text.js";
 
 const PREFIX = "model-service:{all}:";
@@ -14,11 +14,13 @@ let keys = null; // how many keys the cluster had at the last look
 export async function showServices(state) {
   // Each look counts as a read. So the page of an idle cluster without models does not look again.
   if (Date.now() < next || ($("services-section").hidden && state.keys === keys)) return;
-  next = Date.now() + INTERVAL_MS;
-  keys = state.keys;
+  next = Infinity; // one look at a time, so that an older answer cannot replace a newer one
+  const keysBefore = state.keys;
   const query = new URLSearchParams({ prefix: PREFIX, values: "true", limit: 500 });
-  const { entries } = await ask(`v1/kv?${query}`).then((answer) => answer.json(), () => ({ entries: [] }));
-  const rows = entries.map(rowOf).filter(Boolean);
+  const page = await askJson(`v1/kv?${query}`).catch(() => null);
+  next = Date.now() + INTERVAL_MS;
+  keys = page ? keysBefore : null;
+  const rows = (page?.entries ?? []).map(rowOf).filter(Boolean);
   $("services-section").hidden = !rows.length;
   const head = element("tr", {}, COLUMNS.map((name) => element("th", { scope: "col" }, name)));
   show($("services"), element("thead", {}, head), element("tbody", {}, rows));

@@ -13,6 +13,20 @@ export function element(name, properties = {}, ...children) {
   return made;
 }
 
+export function press(text, action, kind = "") {
+  const made = element("button", { type: "button", class: kind }, text);
+  made.addEventListener("click", action);
+  return made;
+}
+
+// Shows what stands in backticks in a node's message as code, or as whatever `mark` makes of it.
+export function withCode(text, mark = (code) => element("code", {}, code)) {
+  return text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? mark(part) : part)).filter(Boolean);
+}
+
+// The same for places that cannot have elements, such as tooltips.
+export const plain = (text) => withCode(text, (code) => `“${code}”`).join("");
+
 // Leaves out what a condition has left empty.
 const wanted = (children) => children.flat().filter((child) => child !== null && child !== undefined && child !== false);
 
@@ -21,6 +35,8 @@ const wanted = (children) => children.flat().filter((child) => child !== null &&
 export function show(parent, ...children) {
   const keyed = new Map([...parent.children].filter((child) => child.dataset.key).map((child) => [child.dataset.key, child]));
   const shown = wanted(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+  const keys = new Set(shown.map((made) => made.dataset?.key));
+  for (const [key, child] of keyed) if (!keys.has(key)) child.remove(); // or all after it would be moved
   shown.forEach((made, at) => {
     const key = made.dataset?.key;
     const known = key ? keyed.get(key) : parent.childNodes[at];
@@ -33,6 +49,7 @@ export function show(parent, ...children) {
 }
 
 function match(old, made) {
+  if (old === made) return;
   if (old.nodeName !== made.nodeName || old.dataset?.key !== made.dataset?.key) {
     old.replaceWith(made);
   } else if (old.nodeType === Node.TEXT_NODE) {
@@ -44,12 +61,22 @@ function match(old, made) {
   }
 }
 
-// A key that is not UTF-8 arrives as {"$bytes": base64}.
-export const keyText = (key) => (typeof key === "string" ? key
-  : atob(key.$bytes).replace(/[^ -~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`));
+const INVISIBLE = /[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u;
+const ESCAPED = new RegExp(`${INVISIBLE.source}|["\\\\␣]`, "gu");
+const ESCAPES = { " ": "␣", "\t": "\\t", "\n": "\\n", "\r": "\\r", '"': '\\"', "\\": "\\\\" };
+
+// Returns a name that no other key has. A key is put in quotes, with escapes, if something other than a
+// single space between words cannot be seen. A key that is not UTF-8 arrives as {"$bytes": base64}.
+export function keyText(key) {
+  if (typeof key !== "string") return atob(key.$bytes).replace(/[^ -~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`);
+  const isPlain = !INVISIBLE.test(key.replace(/(?<=\S) (?=\S)/g, "")) && !key.startsWith('"') && key === key.normalize();
+  return isPlain ? key : `"${key.replace(ESCAPED, (one) => ESCAPES[one] ?? `\\u{${one.codePointAt(0).toString(16)}}`)}"`;
+}
 
 // Returns a string with one character for each byte of the key, which sorts as the node sorts keys.
 export const sortKey = ({ key }) => (key.$bytes ? atob(key.$bytes) : String.fromCharCode(...new TextEncoder().encode(key)));
+
+export const inKeyOrder = (one, other) => (sortKey(one) < sortKey(other) ? -1 : Number(sortKey(one) > sortKey(other)));
 
 export const count = (number) => Math.round(number).toLocaleString("en");
 
@@ -77,13 +104,6 @@ export function duration(seconds) {
 export const milliseconds = (number) => (number < 10 ? number.toFixed(1) : count(number)) + " ms";
 
 export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hour12: false });
-
-// Says when a key expires, as people say it.
-export function expiry(text) {
-  if (!text) return "never";
-  const seconds = (Date.parse(text) - Date.now()) / 1000;
-  return seconds <= 0 ? "now" : `in ${duration(seconds)}`;
-}
 
 // Twelve hues that differ in light and dark mode; further nodes take them again, half as strong.
 const HUES = [214, 36, 158, 340, 268, 190, 16, 88, 300, 236, 54, 128];

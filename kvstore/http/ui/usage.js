@@ -1,17 +1,17 @@
 // The reports of `kvstore top` and `kvstore du` as bars. Both cost the nodes work, so they run only on request.
 
-import { ask } from "./api.js";
-import { $, bytes, element, keyText, plural, show } from "./text.js";
+import { askJson } from "./api.js";
+import { $, bytes, element, keyText, plural, show, withCode } from "./text.js";
 
 let sampling = null;
 let measuring = null;
 
-async function fetchReport(name, { signal }) {
+function fetchReport(name, { signal }) {
   const query = new URLSearchParams({ prefix: $("usage-prefix").value });
-  return (await ask(`v1/cluster/${name}?${query}`, { signal })).json();
+  return askJson(`v1/cluster/${name}?${query}`, { signal });
 }
 
-const note = (text, kind = "quiet") => element("p", { class: kind }, text);
+const note = (text, kind = "quiet") => element("p", { class: kind }, withCode(text));
 const missingNotes = ({ missing }) => missing.map(({ node, reason }) => note(`${node} is missing from the report: ${reason}`, "warning"));
 const nameOf = ({ name }) => keyText(name);
 

@@ -1,242 +1,188 @@
-// Shows one value, and changes it. It is only saved, replaced or deleted if it still has the version
-// that was shown.
+// The views of one value: reading, editing, replacing and deleting it, and creating a key.
+//
+// They tell the rest of the page what happens through `on`: `changed(key, about)` with the key's entry
+// for the list, or null if it is gone; `located(place)`; `created(key)`; `deleted(key)`;
+// `restored(view)`; and `closed()`.
 
-import { ask, entryOf, keyPath, token } from "./api.js";
-import { decode, forEditing, hex, looksLikeJson, pretty, restored, unquoted } from "./editing.js";
-import { $, bytes, element, expiry } from "./text.js";
+import { entryOf } from "./api.js";
+import { forEditing, hex, HEX_BYTES_MAX, isJson, looksLikeJson, pretty, restored } from "./editing.js";
+import { countdown, expiryFields } from "./expiry.js";
+import { isOnlyReading, isShown, mayDiscard, newView, runChange, showError, showView } from "./panel.js";
+import { download, expire, read, remove, SHOWN_BYTES_MAX, store } from "./stored.js";
+import { bytes, element, keyText, press, withCode } from "./text.js";
 
-const SHOWN_BYTES_MAX = 262144;
-const START_BYTES = 16384; // of a larger value
-const JSON_TYPE = "application/json";
-const RAW_JSON_TYPE = "text/json"; // kept byte for byte, where `application/json` is a value of its own
-const UNITS = [["seconds", 1], ["minutes", 60], ["hours", 3600], ["days", 86400]];
+const JSON_TYPES = /[/+]json\s*(;|$)/;
 
-let current = null; // the key that is shown
-let editor = null; // the text field that is open, with its text before any change
-
-// Asks before text is lost that was not saved.
-export function mayLeave() {
-  const isChanged = editor?.area.isConnected && editor.area.value !== editor.before;
-  return !isChanged || confirm("Discard your unsaved changes?");
+export function openValue(key, on) {
+  const waiting = newView(key, element("p", { class: "quiet" }, `Reading ${keyText(key)} …`));
+  return load(showView(waiting), key, on);
 }
 
-addEventListener("beforeunload", (event) => {
-  if (editor?.area.isConnected && editor.area.value !== editor.before) event.preventDefault();
-});
-
-// Opens the value of a key; `about` is its entry in the list.
-export async function openValue(about, on, note = "") {
-  const { key } = about;
-  current = key;
-  try {
-    const [head, place] = await Promise.all([
-      ask(keyPath(key), { method: "HEAD" }),
-      ask(`v1/cluster/slots?key=${encodeURIComponent(key)}`).then((answer) => answer.json(), () => null),
-    ]);
-    if (current !== key) return;
-    const type = head.headers.get("Content-Type") ?? "";
-    const value = {
-      about, key, on, type, version: head.headers.get("ETag"),
-      expires_at: head.headers.get("X-KV-Expires-At"), slot: place?.slots?.[0],
-    };
-    value.size = Number(head.headers.get("Content-Length"));
-    value.isWhole = value.size <= SHOWN_BYTES_MAX;
-    const headers = value.isWhole ? {} : { Range: `bytes=0-${START_BYTES - 1}` };
-    value.body = new Uint8Array(await (await ask(keyPath(key), { headers })).arrayBuffer());
-    value.text = decode(value.body, value.isWhole);
-    // A text that a program stored comes as a JSON string: people see the text itself.
-    if (type === JSON_TYPE && value.text?.startsWith('"')) Object.assign(value, { isText: true, text: unquoted(value.text) });
-    if (current === key) showValue(value, note);
-  } catch (error) {
-    const text = error.status === 404 ? "This key does not exist any more." : error.message;
-    $("value").replaceChildren(element("h3", {}, key), failure(text));
-  }
+// Replaces a view with the key's current value, unless the user has left the view meanwhile.
+async function load(view, key, on, note = "") {
+  const { value, error } = await read(key).then((value) => ({ value }), (error) => ({ error }));
+  if (!isShown(view)) return;
+  const next = showView(value ? viewOf(value, on) : newView(key, heading(key), actions(press("Try again", () => openValue(key, on)))));
+  next.status.textContent = note;
+  if (error) next.alert.append(...withCode(error.message));
+  if (error?.status === 404) on.changed(key, null);
+  if (value?.about) on.changed(key, value.about);
+  const slot = value?.slot;
+  on.located(slot && { key, slot: slot.slot, members: slot.members.length ? slot.members : [slot.primary].filter(Boolean) });
 }
 
-export function closeValue() {
-  current = null;
-  $("value").replaceChildren();
-}
-
-// Opens an editor for a key that does not exist yet.
-export function createValue(key, on) {
-  current = key;
-  const name = element("input", { value: key, autocomplete: "off", spellcheck: false, "aria-label": "Name of the new key" });
-  const value = { get key() { return name.value; }, on, version: null, text: "" };
-  const view = element("div");
-  $("value").replaceChildren(element("h3", {}, "New key"), name, element("div", { class: "actions" }, upload(value)), view);
-  edit(value, view);
-  if (!key) name.focus();
-}
-
-function showValue(value, note) {
-  const { slot, text } = value;
-  if (slot) value.on.locate({ key: value.key, slot: slot.slot, members: slot.members.length ? slot.members : [slot.primary].filter(Boolean) });
-  const view = element("div");
-  const forms = formsOf(value);
-  const view_as = ([, shown]) => view.replaceChildren(element("pre", { tabIndex: 0 }, shown));
-  $("value").replaceChildren(
-    element("h3", {}, value.key),
-    element("p", { role: "status" }, note),
-    element("dl", {}, fact("Type", value.about.type ?? value.type), fact("Size", bytes(value.size)), expires(value),
-      fact("Version", value.version), slot && fact("Slot", `${slot.slot}, led by ${slot.primary ?? "nobody"}`)),
-    element("div", { class: "actions" },
-      text !== null && value.isWhole && press("Edit", () => edit(value, view)),
-      press("Download", () => download(value).catch((error) => view.append(failure(error.message)))),
-      upload(value),
-      press("Delete", () => remove(value, view), "danger"),
-      forms.length > 1 && element("span", { class: "forms" }, forms.map((form) => press(form[0], () => view_as(form), "quiet")))),
-    element("p", { class: "quiet" }, value.isWhole ? "" : "This is only the start. Download the value to see all of it."),
-    view);
-  view_as(forms[0]);
-}
-
+const heading = (key) => element("h3", {}, keyText(key));
 const fact = (name, ...value) => [element("dt", {}, name), element("dd", {}, ...value)];
+const actions = (...buttons) => element("div", { class: "actions" }, buttons);
+
+// The functions below get an `open` value: the `value` itself, `on`, its `view`, the part of the view
+// that has the `content` or the editor, and the fields for the `expiry`.
+function viewOf(value, on) {
+  const { key, slot } = value;
+  const content = element("div");
+  const open = { value, on, content, expiry: expiryFields() };
+  const inContent = (text, action, kind) => press(text, () => mayDiscard(content) && action(), kind);
+  const forms = formsOf(value);
+  open.view = newView(key, [
+    heading(key),
+    element("dl", {}, fact("Type", value.about?.type ?? value.contentType), fact("Size", bytes(value.size)), fact("Expires", expiryOf(open)),
+      fact("Version", value.version), slot && fact("Slot", `${slot.slot}, led by ${slot.primary ?? "nobody"}`)),
+    actions(
+      value.text !== null && value.isWhole && inContent("Edit", () => edit(open)),
+      press("Download", () => download(value).catch((error) => error.name === "AbortError" || showError(open.view, error.message))),
+      ...upload(open, "Replace with a file"),
+      inContent("Delete", () => askToDelete(open), "danger"),
+      forms.length > 1 && element("span", { class: "forms" }, forms.map((form) => inContent(form.name, () => showForm(open, form), "quiet")))),
+  ], content);
+  showForm(open, forms[0]);
+  return open.view;
+}
 
 // The forms in which a value can be read, the most readable one first.
-function formsOf({ body, text, type, isText }) {
-  const forms = [["Hex", hex(body)]];
-  if (text !== null) forms.unshift(["Text", text]);
-  const isJson = text !== null && !isText && (/[/+]json\s*(;|$)/.test(type) || looksLikeJson(text));
-  if (isJson && pretty(text) !== text) forms.unshift(["JSON", pretty(text)]);
+function formsOf({ body, text, kind, contentType }) {
+  const forms = [{ name: "Hex", text: hex(kind === "text" ? new TextEncoder().encode(text) : body), bytesMax: HEX_BYTES_MAX }];
+  if (text === null) return forms;
+  forms.unshift({ name: "Text", text, bytesMax: SHOWN_BYTES_MAX });
+  const isIndented = kind === "JSON" || (kind === "bytes" && (JSON_TYPES.test(contentType) || looksLikeJson(text)));
+  if (isIndented && pretty(text) !== text) forms.unshift({ name: "JSON", text: pretty(text), bytesMax: SHOWN_BYTES_MAX });
   return forms;
 }
 
-function expires(value) {
-  const shown = element("span", { title: value.expires_at ?? "" }, expiry(value.expires_at));
-  const place = element("span", {}, shown, " ", press("Change", () => {
-    const number = element("input", { type: "number", min: 1, value: 10, "aria-label": "Expires in" });
-    const unit = element("select", { "aria-label": "Unit" }, UNITS.map(([name, seconds]) => element("option", { value: seconds, selected: seconds === 60 }, name)));
-    const set = async (query) => {
-      try {
-        await ask(keyPath(value.key, query, "/touch"), { method: "POST", headers: { "If-Match": value.version } });
-        reopen(value, query.ttl !== "never" ? "The expiry was changed." : "This key does not expire any more.");
-      } catch (error) {
-        place.replaceChildren(failure(explained(error)));
-      }
-    };
-    place.replaceChildren("in ", number, unit, press("Set", () => set({ ttl: number.value * unit.value }), "primary"), press("Never", () => set({ ttl: "never" })));
-    number.select();
+function showForm({ value, content }, { text, bytesMax }) {
+  const note = value.size > bytesMax ? "This is only the start. Download the value to see all of it." : "";
+  content.replaceChildren(element("p", { class: "quiet" }, note), element("pre", { tabIndex: 0 }, text));
+}
+
+// Runs `write`, and then shows the key as it is now: in the list, and in the panel if it is still there.
+async function change({ value: { key, version }, on, view }, progress, note, write) {
+  if (!(await runChange(view, { key, progress, restore: on.restored }, write))) return;
+  if (isShown(view) && !version) on.created(key);
+  if (isShown(view)) await load(view, key, on, note);
+  else if (isOnlyReading(key)) await openValue(key, on); // it was opened again before the write ended
+  else await entryOf(key).then((about) => about && on.changed(key, about), () => {}); // the row is only outdated
+}
+
+function expiryOf(open) {
+  const { value, expiry: { number, unit } } = open;
+  const set = (ttl, note) => mayDiscard(open.content) && change(open, "Saving …", note, () => expire(value, ttl()));
+  const form = element("form", { noValidate: true }, "in ", number, unit, element("button", { class: "primary" }, "Set"),
+    press("Never", () => set(() => "never", "This key does not expire any more.")));
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    set(() => open.expiry.seconds({ isRequired: true }), "The expiry was changed.");
+  });
+  const shown = element("span", {}, value.expiresAt ? countdown(value.expiresAt) : "never", " ", press("Change", () => {
+    shown.replaceWith(form);
+    number.focus();
   }, "quiet"));
-  return fact("Expires", place);
+  return shown;
 }
 
-// Opens a value again after a change, and shows the change in the list too.
-async function reopen({ key, on }, note) {
-  const about = await entryOf(key);
-  if (!about) return;
-  on.changed(key, about);
-  await openValue(about, on, note);
-  $("value").querySelector(".actions button")?.focus(); // the button that was pressed is gone
-}
-
-// Stores a value if the key still has the version that was shown, or still does not exist.
-async function store({ key, version }, body, type) {
-  const condition = version ? { "If-Match": version } : { "If-None-Match": "*" };
-  try {
-    await ask(keyPath(key, version ? { ttl: "keep" } : {}), { method: "PUT", body, headers: { "Content-Type": type, ...condition } });
-  } catch (error) {
-    if (error.status !== 412) throw error;
-    throw new Error(version ? explained(error) : "This key already exists. Search for it to change it.");
-  }
-}
-
-const explained = (error) => (error.status === 412
-  ? "Somebody else has changed this value in the meantime. Copy your text, then open the key again." : error.message);
-
-function edit(value, view) {
-  const before = value.isText || value.type !== JSON_TYPE ? value.text : pretty(value.text);
-  const area = element("textarea", { value: forEditing(before), "aria-label": `Value of ${value.key || "the new key"}`, spellcheck: false });
-  const kind = element("select", { "aria-label": "Store as" }, ["text", "JSON"].map((name) => element("option", {}, name)));
-  let isChosen = false;
-  kind.addEventListener("change", () => { isChosen = true; });
-  area.addEventListener("input", () => { if (!isChosen) kind.value = looksLikeJson(area.value) ? "JSON" : "text"; });
-  const save = press("Save", async () => {
-    save.disabled = true;
-    const text = restored(before, area.value);
-    const isJson = value.version ? value.type === JSON_TYPE && !value.isText : kind.value === "JSON";
-    const isText = value.version ? value.isText : !isJson;
-    try {
-      await store(value, isText ? JSON.stringify(text) : text, isJson || isText ? JSON_TYPE : value.type);
-      await reopen(value, "Saved.");
-    } catch (error) {
-      save.disabled = false;
-      problem.textContent = error.message;
-    }
-  }, "primary");
-  const problem = element("p", { class: "problem", role: "alert" });
-  const close = () => {
-    if (!mayLeave()) return;
-    if (value.version) openValue(value.about, value.on).then(() => $("value").querySelector(".actions button")?.focus());
-    else closeValue();
-  };
+// Shows a text field and its buttons in the content, and returns the field. Escape cancels.
+function showEditor({ content }, { text, label, options, save, cancel }) {
+  const area = element("textarea", { defaultValue: forEditing(text), "aria-label": label, spellcheck: false });
+  const close = () => mayDiscard() && cancel();
   area.addEventListener("keydown", (event) => {
     if (event.key !== "Escape") return;
     event.stopPropagation(); // the value stays open
     close();
   });
-  editor = { area, before: area.value };
-  view.replaceChildren(area, element("div", { class: "actions" },
-    !value.version && element("label", {}, "Store as ", kind), save,
-    press("Cancel", close)), problem);
-  area.focus();
+  content.replaceChildren(area, actions(options, press("Save", () => save(restored(text, area.value)), "primary"), press("Cancel", close)));
+  return area;
 }
 
-function remove(value, view) {
-  const { about, key, version, on } = value;
-  const sure = press(`Delete ${key}`, async () => {
-    try {
-      await ask(keyPath(key), { method: "DELETE", headers: { "If-Match": version } });
-      $("value").replaceChildren(element("p", { role: "status" }, `${key} is deleted.`));
-      on.changed(key, null);
-    } catch (error) {
-      view.append(failure(error.status === 412 ? "The value was changed in the meantime, so it was not deleted." : error.message));
-    }
-  }, "danger");
-  view.replaceChildren(element("p", {}, "This cannot be undone."), element("div", { class: "actions" }, sure, press("Keep it", () => openValue(about, on))));
-  sure.focus();
+function edit(open) {
+  const { value, on, expiry } = open;
+  const save = (text) => {
+    const breaksJson = value.kind === "bytes" && JSON_TYPES.test(value.contentType) && isJson(value.text) && !isJson(text);
+    if (breaksJson && !confirm("This is not valid JSON any more. Save it anyway?")) return;
+    change(open, "Saving …", "Saved.", () => store(value, text, expiry.seconds()));
+  };
+  const text = value.kind === "JSON" ? pretty(value.text) : value.text;
+  showEditor(open, { text, label: `Value of ${keyText(value.key)}`, save, cancel: () => openValue(value.key, on) }).focus();
 }
 
-// A value may be larger than the memory, so the browser writes it to disk while it arrives. A link does
-// this, but cannot carry a token. With a token, the page writes the file itself if the browser allows
-// that. Otherwise the value must fit into memory.
-async function download({ key }) {
-  const name = key.split("/").at(-1);
-  if (!token.get()) {
-    element("a", { href: keyPath(key), download: name }).click();
-  } else if (window.showSaveFilePicker) {
-    const file = await window.showSaveFilePicker({ suggestedName: name });
-    await (await ask(keyPath(key))).body.pipeTo(await file.createWritable());
-  } else {
-    const url = URL.createObjectURL(await (await ask(keyPath(key))).blob());
-    element("a", { href: url, download: name }).click();
-    setTimeout(() => URL.revokeObjectURL(url), 60000);
-  }
+// Opens an editor for a key that does not exist yet.
+export function createValue(key, on) {
+  const name = element("input", { class: "name", defaultValue: key, autocomplete: "off", autocapitalize: "off", spellcheck: false, "aria-label": "Name of the new key" });
+  const value = { get key() { return name.value; }, version: null };
+  const open = { value, on, content: element("div"), expiry: expiryFields() };
+  const { number, unit } = open.expiry;
+  number.placeholder = "never";
+  const expires = element("dl", {}, fact("Expires", element("span", {}, "in ", number, unit)));
+  open.view = newView(null, [element("h3", {}, "New key"), name, expires, actions(...upload(open, "Upload a file"))], open.content);
+
+  const kind = element("select", { "aria-label": "Store as" }, ["text", "JSON"].map((one) => element("option", {}, one)));
+  const save = (text) => change(open, "Saving …", "Saved.", () => store({ ...named(value), kind: kind.value }, text, open.expiry.seconds()).catch((error) => {
+    throw error.isUnfit && kind.value === "JSON" ? new Error(`${error.message} Correct it, or choose “Store as text”.`) : error;
+  }));
+  const options = element("label", {}, "Store as ", kind);
+  const area = showEditor(open, { text: "", label: `Value of ${key ? keyText(key) : "the new key"}`, options, save, cancel: on.closed });
+  const suggest = () => { kind.value = /^\s*[{[]/.test(area.value) ? "JSON" : "text"; };
+  area.addEventListener("input", suggest);
+  kind.addEventListener("change", () => area.removeEventListener("input", suggest));
+  number.addEventListener("keydown", (event) => event.key === "Enter" && open.content.querySelector(".primary").click());
+  showView(open.view);
+  (key && !/[:/]$/.test(key) ? area : name).focus();
+  name.setSelectionRange(key.length, key.length);
 }
 
-function upload(value) {
+function named(value) {
+  if (!value.key) throw new Error("Enter a name for the key.");
+  return value;
+}
+
+// Returns a button and its hidden file field. A key keeps its type, unless the user agrees to bytes.
+function upload(open, label) {
+  const { value, content, expiry } = open;
   const input = element("input", { type: "file", hidden: true });
-  const made = press(value.version ? "Replace with a file" : "Upload a file", () => input.click());
-  const note = element("span", { "aria-live": "polite" });
-  input.addEventListener("change", async () => {
-    const [file] = input.files;
-    made.disabled = true;
-    note.textContent = ` Sending ${file.name} (${bytes(file.size)}) …`;
+  const send = async (file) => {
+    const asBytes = { ...named(value), kind: "bytes", contentType: file.type || "application/octet-stream" };
     try {
-      await store(value, file, file.type === JSON_TYPE ? RAW_JSON_TYPE : file.type || "application/octet-stream");
-      if (current === value.key || !value.version) await reopen(value, `${file.name} is stored.`);
+      await store(value.version ? value : asBytes, file, expiry.seconds());
     } catch (error) {
-      made.disabled = false;
-      note.textContent = ` ${error.message}`;
+      if (!error.isUnfit) throw error;
+      const why = `${file.name} cannot be stored as ${value.kind}. ${error.message}`;
+      if (!confirm(`${why}\n\nChange the type of ${keyText(value.key)} to bytes?`)) throw new Error(why);
+      await store(asBytes, file, expiry.seconds());
     }
+  };
+  input.addEventListener("change", () => {
+    const [file] = input.files;
+    input.value = ""; // or the same file could not be chosen again
+    if (file && mayDiscard(content)) change(open, `Sending ${file.name} (${bytes(file.size)}) …`, `${file.name} is stored.`, () => send(file));
   });
-  return element("span", {}, made, input, note);
+  return [press(label, () => input.click()), input];
 }
 
-const failure = (text) => element("p", { class: "problem", role: "alert" }, text);
-
-function press(text, action, kind = "") {
-  const made = element("button", { type: "button", class: kind }, text);
-  made.addEventListener("click", action);
-  return made;
+function askToDelete({ value, on, view, content }) {
+  const { key } = value;
+  const sure = press(`Delete ${keyText(key)}`, async () => {
+    if (!(await runChange(view, { key, progress: "Deleting …", restore: on.restored }, () => remove(value)))) return;
+    if (!isShown(view)) return on.changed(key, null);
+    showView(newView(null, [])).status.textContent = `${keyText(key)} is deleted.`;
+    return on.deleted(key);
+  }, "danger");
+  content.replaceChildren(element("p", {}, "This cannot be undone."), actions(sure, press("Keep it", () => mayDiscard() && openValue(key, on))));
+  sure.focus();
 }

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+import time
 import urllib.request
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -15,14 +17,17 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 import kvstore
+from kvstore.client.core import Unsettled
+from kvstore.cluster.operations import Code, Failed
+from kvstore.http.problems import failure
 from scripts.common.browser import CHROMIUM, running_browser
 from tests.support.local_up import up
 from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
-    from playwright.sync_api import BrowserContext, Page
+    from playwright.sync_api import BrowserContext, Dialog, Locator, Page, Route
 
     from tests.support.local_up import Up
 
@@ -66,6 +71,35 @@ def local(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 @pytest.fixture
 def page(window: BrowserContext, local: Up) -> Iterator[Page]:
+    with new_tab(window, local) as page:
+        yield page
+
+
+@pytest.fixture(scope="module")
+def timed_window(window: BrowserContext) -> BrowserContext:
+    """A window whose clock the tests can advance. All its tabs share that clock."""
+    assert window.browser is not None
+    context = window.browser.new_context()
+    context.set_default_timeout(TIMEOUT_MS)
+    context.clock.install()
+    return context
+
+
+@pytest.fixture
+def timed_page(timed_window: BrowserContext, local: Up) -> Iterator[Page]:
+    timed_window.clock.set_system_time(time.time())
+    with new_tab(timed_window, local) as page:
+        yield page
+
+
+@pytest.fixture(scope="module")
+def db(local: Up) -> Iterator[kvstore.Client]:
+    with kvstore.connect(local.url, timeout=60) as client:
+        yield client
+
+
+@contextmanager
+def new_tab(window: BrowserContext, local: Up) -> Iterator[Page]:
     page = window.new_page()
     errors: list[str] = []
     page.on("pageerror", lambda error: errors.append(str(error)))
@@ -110,6 +144,39 @@ def change(page: Page, old: str, new: str) -> None:
     expect(page.locator("#value")).to_contain_text("Saved.")
 
 
+def button(page: Page, name: str) -> Locator:
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def choose_file(page: Page, name: str, content: bytes, mime_type: str) -> None:
+    file = {"name": name, "mimeType": mime_type, "buffer": content}
+    page.locator("#value input[type=file]").set_input_files([file])
+
+
+def answer_next(page: Page, *, agree: bool) -> list[str]:
+    """Answer the page's next question. The result holds the question once it has been asked."""
+    asked: list[str] = []
+
+    def answer(dialog: Dialog) -> None:
+        asked.append(dialog.message)
+        dialog.accept() if agree else dialog.dismiss()
+
+    page.once("dialog", answer)
+    return asked
+
+
+def hold(page: Page, url: str) -> list[Route]:
+    """Keep the next request to a URL from the node, until the test lets it continue."""
+    held: list[Route] = []
+    page.route(url, lambda route: held.append(route), times=1)
+    return held
+
+
+def until(page: Page, condition: Callable[[], object], what: str) -> None:
+    """Wait for a condition that an event of the page brings about. Only calls deliver events."""
+    wait_for(lambda: page.evaluate("true") and condition(), what)
+
+
 def test_the_first_keys_are_there_at_once_with_type_size_and_expiry(page: Page, local: Up) -> None:
     put(local, "!first", {"a": [1, 2]}, "?ttl=600")
     page.reload()
@@ -124,15 +191,16 @@ def test_the_first_keys_are_there_at_once_with_type_size_and_expiry(page: Page, 
 
 def test_groups_are_opened_and_the_path_leads_back(page: Page, local: Up) -> None:
     odd = f"!shop:{EVIL}\n:"
+    quoted = odd.replace(" ", "␣").replace("\n", "\\n")
     for key in ("!shop:", "!shop:a", "!shop:b:c/d/1", "!shop:b:c/d/2", "!shop:c", f"{odd}1"):
         put(local, key, [1])
     page.reload()
     names, path = page.locator("#keys li > button"), page.locator("#path button")
     names.get_by_text("!shop:", exact=True).click()
-    expect(names).to_have_text(["!shop:", odd, "!shop:a", "!shop:b:", "!shop:c"])
+    expect(names).to_have_text(["!shop:", f'"{quoted}"', "!shop:a", "!shop:b:", "!shop:c"])
     expect(page.locator("#keys .preview")).to_have_text(["[1]"] * 3)
     names.nth(1).press("Enter")
-    expect(names).to_have_text([f"{odd}1"])
+    expect(names).to_have_text([f'"{quoted}1"'])
     expect(path.last).to_be_focused()
     expect(page.locator("#data img")).to_have_count(0)
     path.nth(1).click()
@@ -242,10 +310,9 @@ def test_line_ends_and_marks_survive_editing(page: Page, local: Up, old: str, ne
 
 def test_a_json_file_comes_back_byte_for_byte(page: Page, local: Up) -> None:
     content = b'{ "b": 1.0,\r\n  "a" : [ ] }\n'
-    put(local, "file", 1)
-    open_key(page, "file")
-    file = {"name": "a.json", "mimeType": "application/json", "buffer": content}
-    page.locator("#value input[type=file]").set_input_files([file])
+    button(page, "New key").click()
+    page.get_by_label("Name of the new key").fill("file")
+    choose_file(page, "a.json", content, "application/json")
     expect(page.locator("#value")).to_contain_text("a.json is stored.")
     assert stored(local, "file") == content
     with page.expect_download() as download:
@@ -360,6 +427,7 @@ def test_a_large_value_shows_its_start_and_cannot_be_edited(page: Page, local: U
     open_key(page, "long")
     expect(page.locator("#value pre")).to_contain_text("start")
     expect(page.locator("#value")).to_contain_text("This is only the start.")
+    assert page.locator("#value pre").inner_text().count("é") > 50_000  # of 256 KiB
     expect(page.get_by_role("button", name="Edit")).to_have_count(0)
 
 
@@ -473,6 +541,7 @@ def test_a_key_is_made_and_deleted_with_the_keyboard(page: Page) -> None:
     page.keyboard.press("Enter")  # the question has the focus
     expect(page.locator("#value")).to_contain_text("note:1 is deleted.")
     expect(page.locator("#keys")).to_contain_text("No keys begin with this prefix.")
+    expect(page.get_by_label("Keys that begin with")).to_be_focused()
 
 
 def test_a_focused_node_shows_its_part_while_the_ring_changes(page: Page, local: Up) -> None:
@@ -524,9 +593,14 @@ def test_a_large_value_is_uploaded_and_downloaded(page: Page, local: Up) -> None
     put(local, "large", "small so far")
     open_key(page, "large")
     content = bytes(range(256)) * 12_000
-    file = {"name": "model.bin", "mimeType": "application/octet-stream", "buffer": content}
-    page.locator("#value input[type=file]").set_input_files([file])
+    answer_next(page, agree=False)
+    choose_file(page, "model.bin", content, "application/octet-stream")
+    expect(page.locator("#value [role=alert]")).to_contain_text("cannot be stored as text")
+    assert stored(local, "large") == b'"small so far"'
+    asked = answer_next(page, agree=True)
+    choose_file(page, "model.bin", content, "application/octet-stream")
     expect(page.locator("#value")).to_contain_text("model.bin is stored.")
+    assert asked[0].endswith("Change the type of large to bytes?")
     expect(page.locator("#value dl")).to_contain_text("2.9 MiB")
     with page.expect_download() as download:
         page.get_by_role("button", name="Download").click()
@@ -596,15 +670,28 @@ def test_a_failure_and_a_move_are_seen(page: Page, local: Up) -> None:
 
 
 @under_load
-def test_the_page_outlives_its_node(page: Page) -> None:
-    page.get_by_role("button", name="kill n1").click()
-    expect(page.locator("#verdict")).to_contain_text("n1 has not answered")
+def test_the_page_outlives_its_node(timed_page: Page) -> None:
+    page = timed_page
+    verdict = page.locator("#verdict")
+    button(page, "freeze n1").click()
+    expect(page.locator("#local-note")).to_contain_text("frozen")
+    page.clock.fast_forward(6_000)
+    expect(verdict).to_contain_text("n1 has not answered")
+    expect(page).to_have_title(re.compile("^⚠"))
+    expect(page.locator("#nodes")).not_to_contain_text(re.compile("alive|yes"))
+    button(page, "kill n1").click()
+    expect(button(page, "start n1")).to_be_visible()
+    verdict_after_a_click = """() => {
+      document.querySelector("#nodes tr[data-node=n2]").click();
+      return document.querySelector("#verdict").textContent;
+    }"""
+    assert page.evaluate(verdict_after_a_click).startswith("n1 has not answered")
     expect(page.locator("#advice").get_by_role("link", name="n3")).to_be_visible()
-    expect(page.locator("#nodes")).not_to_contain_text("alive")
     expect(page.get_by_text("No node has failed")).not_to_be_visible()
     barriers(page)
-    page.get_by_role("button", name="start n1").click()
-    expect(page.locator("#verdict")).to_contain_text("Healthy")
+    button(page, "start n1").click()
+    expect(verdict).to_contain_text("Healthy")
+    expect(page).not_to_have_title(re.compile("^⚠"))
 
 
 def test_replicas_and_gateways_of_language_models_are_listed(page: Page, local: Up) -> None:
@@ -625,3 +712,231 @@ def test_replicas_and_gateways_of_language_models_are_listed(page: Page, local: 
             "gpu3:8100chatrevision 3; wants revision 4; refused: <b>http://10.0.0.1:8100",
         ]
     )
+
+
+def test_a_tab_in_the_background_claims_nothing(page: Page) -> None:
+    expect(page.locator("#verdict")).to_contain_text("Healthy")
+    show = """(isShown) => {
+      Object.defineProperty(document, "hidden", { value: !isShown, configurable: true });
+      document.dispatchEvent(new Event("visibilitychange"));
+      return document.querySelector("#verdict").textContent;
+    }"""
+    page.evaluate(show, False)
+    expect(page).to_have_title(re.compile(r"\(paused\)$"))
+    assert page.evaluate(show, True) == "Connecting …"
+    expect(page.locator("#verdict")).to_contain_text("Healthy")
+
+
+def test_editing_keeps_bytes_and_their_content_type(page: Page, db: kvstore.Client) -> None:
+    for n, content_type in enumerate(["application/json", "application/msgpack", ""]):
+        db.put(f"bytes:{n}", b'{"a":  "old"}', content_type=content_type)
+        open_key(page, f"bytes:{n}")
+        change(page, "old", "new")
+        entry = db.get_entry(f"bytes:{n}")
+        assert (entry.value, entry.content_type) == (b'{"a":  "new"}', content_type)
+
+
+def test_a_downloaded_file_restores_value_and_type(page: Page, db: kvstore.Client) -> None:
+    values = [{"a": [1.0, 2**60, b"\xff"]}, '\ufeff"a"\r\n\x00é', "", b"", b'"quoted"']
+    for n, value in enumerate(values):
+        db.put(f"trip:{n}", value)
+        open_key(page, f"trip:{n}")
+        with page.expect_download() as download:
+            button(page, "Download").click()
+        content = download.value.path().read_bytes()
+        if isinstance(value, str):
+            assert content == value.encode()
+        choose_file(page, "again.txt", content, "text/plain")
+        expect(page.locator("#value")).to_contain_text("again.txt is stored.")
+        entry = db.get_entry(f"trip:{n}")
+        assert (repr(entry.value), entry.content_type) == (repr(value), "")
+
+
+def test_a_new_key_has_the_type_and_group_that_it_seems_to(page: Page, db: kvstore.Client) -> None:
+    button(page, "New key").click()
+    page.locator("#value textarea").fill('{"a":1,}')
+    button(page, "Save").click()
+    expect(page.locator("#value [role=alert]")).to_have_text("Enter a name for the key.")
+    page.get_by_label("Name of the new key").fill("fresh:deep:1")
+    button(page, "Save").click()
+    expect(page.locator("#value [role=alert]")).to_contain_text("This is not JSON")
+    assert db.get("fresh:deep:1") is None
+    page.get_by_label("Store as").select_option("text")
+    page.get_by_label("Expires in").fill("30")
+    page.keyboard.press("Enter")
+    expect(page.locator("#value")).to_contain_text("Saved.")
+    assert db.get("fresh:deep:1") == '{"a":1,}'
+    expect(page.locator("#value dl")).to_contain_text(re.compile("in (29|30) minutes"))
+    expect(page.locator("#path button")).to_have_text(["All keys", "fresh:", "deep:"])
+    expect(page.locator("#keys li > button")).to_have_text(["fresh:deep:1"])
+
+
+def test_names_that_look_alike_can_be_told_apart(page: Page, db: kvstore.Client) -> None:
+    names = {
+        "w:a\tb": r'"w:a\tb"',
+        "w:a\nb": r'"w:a\nb"',
+        "w:a  b": '"w:a␣␣b"',
+        "w:a b": "w:a b",
+        "w:a b ": '"w:a␣b␣"',
+        "w:a\\tb": r"w:a\tb",
+        "w:a\u00a0b": r'"w:a\u{a0}b"',
+    }
+    db.put_many(dict.fromkeys(names, 1))
+    search(page, "w:")
+    expect(page.locator("#keys li > button")).to_have_text(list(names.values()))
+    button(page, '"w:a␣␣b"').click()
+    button(page, "Delete").click()
+    button(page, 'Delete "w:a␣␣b"').click()
+    expect(button(page, "w:a b")).to_be_focused()  # the next row
+    assert [key for key in names if db.get(key) is None] == ["w:a  b"]
+
+
+def test_every_way_out_of_the_editor_asks_first(page: Page, db: kvstore.Client) -> None:
+    db.put("ask:1", {"a": 1})
+    open_key(page, "ask:1")
+    button(page, "Edit").click()
+    area = page.locator("#value textarea")
+    area.fill("much work")
+    button(page, "Change").click()
+    page.get_by_label("Expires in").fill("5")
+    names = ["JSON", "Text", "Hex", "Edit", "Delete", "Set", "Never", "Cancel", "New key"]
+    ways = [button(page, name).click for name in names]
+    for way in [*ways, lambda: choose_file(page, "a", b"2", "text/plain"), page.go_back]:
+        asked = answer_next(page, agree=False)
+        way()
+        until(page, asked.copy, "the question")
+        assert asked == ["Discard your unsaved changes?"]
+        expect(area).to_have_value("much work")
+    entry = db.get_entry("ask:1")
+    assert (entry.value, entry.expires_at) == ({"a": 1}, None)
+
+
+def test_a_typed_expiry_is_set_and_counts_down(timed_page: Page, db: kvstore.Client) -> None:
+    page = timed_page
+    db.put("brief", "old")
+    open_key(page, "brief")
+    button(page, "Change").click()
+    field, facts = page.get_by_label("Expires in"), page.locator("#value dl")
+    field.fill("1e12")
+    field.press("Enter")
+    expect(page.locator("#value [role=alert]")).to_contain_text("between 1 second and 100 years")
+    field.fill("600")
+    field.press("Enter")
+    expect(facts).to_contain_text("in 10 hours")
+    button(page, "Change").click()
+    field.fill("300")
+    change(page, "old", "new")
+    expect(facts).to_contain_text("in 5 hours")
+    page.clock.fast_forward("02:00:00")
+    expect(facts).to_contain_text("in 3 hours")
+    expect(page.locator("#keys li[aria-current]")).to_contain_text("in 3 hours")
+
+
+def test_a_late_answer_leaves_the_open_editor_alone(page: Page, db: kvstore.Client) -> None:
+    db.put_many({"slow:1": "old", "slow:2": "other"})
+    search(page, "slow:")
+
+    def save_slowly_and_move_on(text: str) -> Route:
+        button(page, "slow:1").click()
+        button(page, "Edit").click()
+        page.get_by_label("Value of slow:1").fill(text)
+        held = hold(page, "**/v1/kv/slow%3A1?*")
+        button(page, "Save").click()
+        until(page, held.copy, "the request")
+        button(page, "slow:2").click()
+        button(page, "Edit").click()
+        return held[0]
+
+    save_slowly_and_move_on("new").continue_()
+    expect(page.locator("#keys .preview").first).to_have_text("new")
+    expect(page.get_by_label("Value of slow:2")).to_be_focused()
+
+    save_slowly_and_move_on("much work").abort()
+    expect(page.locator("#failed")).to_contain_text("slow:1 has failed. The node that serves")
+    expect(page.get_by_label("Value of slow:2")).to_be_focused()
+    button(page, "Show it").click()
+    button(page, "Save").click()
+    expect(page.locator("#value")).to_contain_text("Saved.")
+    assert db.get("slow:1") == "much work"
+
+
+def test_errors_are_written_for_people(page: Page, db: kvstore.Client) -> None:
+    db.put("errors", 1)
+    open_key(page, "errors")
+    button(page, "Edit").click()
+    alert = page.locator("#value [role=alert]")
+    for outcome, shown in [
+        (Unsettled("1f", "no answer"), "The change may or may not have been made."),
+        (Failed(Code.FORBIDDEN, "see `kvstore tokens`"), "see kvstore tokens"),
+    ]:
+        problem = failure(outcome).response()
+        held = hold(page, "**/v1/kv/errors?*")
+        button(page, "Save").click()
+        until(page, held.copy, "the request")
+        held[0].fulfill(status=problem.status, body=problem.body)
+        expect(alert).to_contain_text(shown)
+        expect(alert).not_to_contain_text(re.compile("Idempotency|`"))
+
+
+def test_the_list_follows_the_cluster(timed_page: Page, db: kvstore.Client) -> None:
+    page = timed_page
+    names = page.locator("#keys li > button")
+    search(page, "later:")
+    expect(page.locator("#keys")).to_contain_text("No keys begin")
+    db.put_many({"later:1": 1, "later:2": 2})
+    page.clock.fast_forward(4_000)
+    expect(names).to_have_text(["later:1", "later:2"])
+
+    page.route("**/v1/kv?*", lambda route: route.abort())
+    button(page, "Search").click()
+    expect(page.locator("#keys")).to_have_text("The node that serves this page cannot be reached.")
+    page.unroute("**/v1/kv?*")
+    page.clock.fast_forward(2_000)
+    expect(names).to_have_text(["later:1", "later:2"])
+
+    db.put("later:1", "no number")
+    button(page, "later:1").click()
+    expect(page.locator("#value dd").first).to_have_text("text")
+    expect(page.locator("#keys li[aria-current]")).to_contain_text("text")
+
+
+def test_the_list_of_a_telephone_survives_a_failure(page: Page, db: kvstore.Client) -> None:
+    db.put_many({f"phone:{n:02}": n for n in range(20)})
+    page.set_viewport_size({"width": 375, "height": 700})
+    search(page, "phone:")
+    button(page, "phone:03").click()
+    button(page, "Edit").click()
+    page.locator("#value textarea").fill("33")
+    page.route("**/v1/kv?*cursor*", lambda route: route.abort())
+    button(page, "More keys").click()
+    expect(page.locator("#keys .note")).to_contain_text("cannot be reached")
+    page.unroute("**/v1/kv?*cursor*")
+    button(page, "More keys").click()
+    expect(page.locator("#keys li[data-name]")).to_have_count(20)
+    expect(button(page, "phone:12")).to_be_in_viewport()
+    expect(page.locator("#keys .note")).to_have_count(0)
+    expect(page.locator("#keys #value textarea")).to_have_value("33")
+
+
+def test_groups_open_at_their_top_and_back_leads_up(page: Page, db: kvstore.Client) -> None:
+    db.put_many({f"tree:{group}{n:02}": n for group in ("", "45:") for n in range(70)})
+    page.evaluate("location.hash = 'prefix=tree:&separator=:'")
+    button(page, "tree:45:").click()
+    expect(button(page, "tree:45:00")).to_be_in_viewport()
+    button(page, "More keys").click()
+    expect(button(page, "tree:45:50")).to_be_focused()
+    expect(button(page, "tree:45:50")).to_be_in_viewport()
+    button(page, "tree:45:51").press("Enter")
+    expect(page.locator("#value pre")).to_have_text("51")
+    page.keyboard.press("Tab")  # Change
+    page.keyboard.press("Tab")
+    expect(button(page, "Edit")).to_be_focused()
+    page.go_back()
+    expect(page.locator("#path button")).to_have_text(["All keys", "tree:"])
+    expect(button(page, "tree:00")).to_be_visible()
+
+
+def test_a_link_to_a_missing_key_says_so(page: Page, local: Up) -> None:
+    page.goto(f"{local.page}#key=missing")
+    expect(page.locator("#value h3")).to_have_text("missing")
+    expect(page.locator("#value [role=alert]")).to_have_text("This key does not exist.")
