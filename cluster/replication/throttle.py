@@ -1,4 +1,4 @@
-"""Limit how fast copies of slots leave a node.
+"""Limit a rate of bytes: of the copies of slots that leave a node, or of the writes that it starts.
 
 `Throttle` is a token bucket. A token is a byte. Tokens arrive at the configured rate, and the
 bucket holds at most what arrives in `BURST_MS`. A message may leave while any token is left, and

@@ -1,6 +1,7 @@
 """Writers beside compactions that take longer than a call's timeout."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
@@ -174,6 +175,29 @@ def test_reads_and_small_writes_do_not_wait_behind_a_batch(throttled):
         await batch
 
     throttled.call(run())
+
+
+@pytest.mark.parametrize("keys", [100, 200])
+def test_an_import_of_short_values_delays_neither_single_nor_combined_puts(monkeypatch, keys):
+    monkeypatch.setattr(disk_backlog, "FIRST_BYTES_PER_S", 32 * 1_048_576)
+    cluster = CalmCluster(1, nodes=1)
+    set_backlog(cluster, cluster.machines[0], 0.95)
+    db = cluster.caller.client
+
+    async def import_batch():
+        with suppress(PartialFailure):
+            await db.put_many({f"user:{n:08}": bytes(20) for n in range(keys)}, timeout=1)
+
+    async def run():
+        single = partial(db.put, "single", 1)
+        like_redis = partial(db.batch, {f"session:{n}": 1 for n in range(40)})
+        imports = [repeat(import_batch, 2, pause_s=0.01) for _ in range(16)]
+        others = [repeat(write, 2, pause_s=0.3) for write in (single, like_redis)]
+        return await asyncio.gather(*imports, *others)
+
+    *_, single_s, like_redis_s = cluster.call(run())
+    assert single_s < 0.05
+    assert like_redis_s < 0.3
 
 
 @pytest.mark.parametrize("timeout_s", [TIMEOUT_S, 30])
