@@ -58,6 +58,13 @@ Evaluation = tuple["list[Change] | None", Result]
 INTEGER_MIN = -(2**63)
 INTEGER_MAX = 2**63 - 1
 
+AWAITING_TIME = Failed(
+    Code.UNAVAILABLE,
+    "the node is comparing its clock with the others, which a time to live has to wait for; "
+    "nothing was written",
+    retry_after_ms=20,
+)
+
 
 def evaluate(op: Write, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     """Check the condition of the write ``op`` and compute its changes, without storing anything.
@@ -86,6 +93,21 @@ def evaluate(op: Write, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
             assert_never(op)
 
 
+def needs_time(op: Write | Check) -> bool:
+    """Return whether a write has a time to live that counts from the present (rule 50)."""
+    match op:
+        case Put():
+            return op.ttl_ms > 0
+        case Incr():
+            return op.ttl_ms > 0
+        case Touch():
+            return op.lifetime_ms > 0
+        case Atomic():
+            return any(map(needs_time, op.writes))
+        case _:
+            return False
+
+
 def _put(op: Put, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     existed = None
     expires = 0
@@ -105,7 +127,7 @@ def _put(op: Put, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
         except Damage:
             existed = True  # a damaged record may be overwritten
     if ttl_ms > 0:
-        expires = ctx.unix_ms + ttl_ms
+        expires = ctx.ttl_start_ms + ttl_ms
     elif ttl_ms < KEEP_TTL_MS:
         expires = -ttl_ms
     kind = MANIFEST_FORMAT if type(op) is PutManifest else RECORD_FORMAT
@@ -145,7 +167,7 @@ def _delete_if_expired(key: bytes, live: bytes | None, prefix: bytes, ctx: Conte
 def _incr(op: Incr, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     old = live_record(prefix, op.key, ctx)
     number: Any = 0
-    expires = ctx.unix_ms + op.ttl_ms if op.ttl_ms else 0
+    expires = ctx.ttl_start_ms + op.ttl_ms if op.ttl_ms else 0
     if old is not None:
         try:
             record = decode_record(old)
@@ -182,7 +204,7 @@ def _touch(op: Touch, version: bytes, prefix: bytes, ctx: Context) -> Evaluation
         record = decode_record(old, kind)
     except RecordError as error:
         return None, Failed(Code.WRONG_TYPE, f"the stored record cannot be read: {error}")
-    expires = ctx.unix_ms + op.lifetime_ms if op.lifetime_ms else 0
+    expires = ctx.ttl_start_ms + op.lifetime_ms if op.lifetime_ms else 0
     changed = encode_record(version, record.value, record.content_type, expires, kind)
     return [(op.key, changed)], Done(version)
 

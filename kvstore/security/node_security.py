@@ -21,6 +21,7 @@ from kvstore.security.guard import Guard
 from kvstore.security.tls import Credentials, Trust
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
 
@@ -49,7 +50,13 @@ class NodeSecurity:
         self.insecure = insecure
         self.allows_plain = insecure or certs is None
         self.audit = AuditLog(audit_log, node)
-        self.guard = Guard(is_open=self.allows_plain, audit=self.audit, unix_s=time.time)
+        self.unix_s: Callable[[], float] = time.time
+        """The time by which tokens expire. A starting node replaces it with the cluster's time."""
+        self.guard = Guard(
+            is_open=self.allows_plain,
+            audit=self.audit,
+            unix_s=lambda: self.unix_s(),
+        )
 
     def certificate_days(self) -> float | None:
         """Return the days until the certificate or its authority expires; None without TLS."""

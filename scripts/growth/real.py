@@ -160,6 +160,7 @@ def _on_new_clusters(plan: Plan, control: Path, *, with_index: bool) -> list[Sam
             local = new_cluster(directory, *([] if is_indexed else [NO_INDEX]), nodes=size)
             for node in local.nodes:
                 node.variables["SLOW_MOTION_NODE"] = "1"
+                node.prefix += [sys.executable, "-P", str(Path(__file__).with_name("slow_node.py"))]
             started.append(stack.enter_context(running(local)))
             if is_indexed:
                 make_index_ready(local)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
@@ -19,8 +18,9 @@ from kvstore.cli.files.bulk import (
     ahead,
     store_rows,
 )
-from kvstore.cli.files.rows import BadRow, Row, Shape, make_row
-from kvstore.errors import BadRequest, PartialFailure
+from kvstore.cli.files.rows import Row, Shape, make_row
+from kvstore.client.lowlevel import cluster_time
+from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -103,8 +103,12 @@ def row(number: int, key: str, **fields: object) -> Row:
     return made
 
 
+THEN = datetime(2020, 1, 1, tzinfo=UTC)
+"""By the clock of this machine, all rows have expired."""
+
+
 class Calls:
-    """A client that only records the puts of each call."""
+    """A client that only records the puts of each call. Its cluster's time is `THEN`."""
 
     def __init__(self) -> None:
         self.puts: list[dict[bytes, Put]] = []
@@ -112,11 +116,15 @@ class Calls:
     def put_many(self, items: Mapping[bytes, Put]) -> None:
         self.puts.append(dict(items))
 
+    def _run(self, flow: object, timeout: None) -> int:
+        assert flow is cluster_time
+        return 1_000 * int(THEN.timestamp())
+
 
 def test_rows_that_expire_at_different_times_are_stored_together() -> None:
     """With one call for each time, an import of sessions would take two hundred times as long."""
     calls = Calls()
-    past = datetime.fromtimestamp(time.time() - 60, UTC)  # by the test's steady clock
+    past = THEN - timedelta(minutes=1)
     rows = [row(n, f"k{n}", expires_at=past + timedelta(hours=n)) for n in range(100)]
     assert store_rows(cast("Client", calls), rows) == ([], 1, 0)
     assert [len(puts) for puts in calls.puts] == [99], "the first row has expired"
@@ -124,30 +132,10 @@ def test_rows_that_expire_at_different_times_are_stored_together() -> None:
 
 def test_the_last_row_of_a_key_counts() -> None:
     calls = Calls()
-    past = datetime.now(UTC) - timedelta(hours=1)
+    past = THEN - timedelta(hours=1)
     rows = [row(1, "a"), row(2, "b"), row(3, "a"), row(4, "b", expires_at=past)]
     assert store_rows(cast("Client", calls), rows) == ([], 1, 0)
     assert calls.puts == [{b"a": rows[2].put}]
-
-
-class OldNodes(Calls):
-    """A client whose nodes take only times to live, as those of the first release do."""
-
-    def put_many(self, items: Mapping[bytes, Put]) -> None:
-        refused = {key for key, put in items.items() if put.ttl_ms < 0 or key == b"bad"}
-        super().put_many({key: put for key, put in items.items() if key not in refused})
-        if refused:
-            raise PartialFailure("refused", errors={key: BadRequest("refused") for key in refused})
-
-
-def test_rows_that_expire_can_be_stored_on_nodes_of_the_first_release() -> None:
-    calls = OldNodes()
-    later = datetime.fromtimestamp(time.time() + 3_600, UTC)  # by the test's steady clock
-    rows = [row(1, "a", expires_at=later), row(2, "b"), row(3, "bad")]
-    assert store_rows(cast("Client", calls), rows) == ([BadRow(3, "refused")], 0, 0)
-    first, second = calls.puts
-    assert first == {b"b": rows[1].put}
-    assert 3_590_000 < second[b"a"].ttl_ms <= 3_600_001, "moments are rounded"
 
 
 def test_different_keys_are_counted() -> None:

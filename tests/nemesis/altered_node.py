@@ -7,9 +7,9 @@ change while the node runs. Linux cannot set the wall clock of one process, and 
 would change the monotonic clock as well, so this module replaces the one method of the node that
 reads the wall clock.
 
-PLANT names a bug from `replication` or `transactions` in `tests/simulation/planted/`, to check that
-a run finds it. LINKS is a file that maps the ports of other nodes to those of their proxies
-(`tests.nemesis.proxies`). A dash stands for no bug and no proxies.
+PLANT names a bug from `clocks`, `replication` or `transactions` in `tests/simulation/planted/`, to
+check that a run finds it. LINKS is a file that maps the ports of other nodes to those of their
+proxies (`tests.nemesis.proxies`). A dash stands for no bug and no proxies.
 
 SIGURG makes the node compact all its table files, as its writes would do sooner or later.
 (That signal is ignored by default, so it cannot end a node that is just restarting.)
@@ -35,7 +35,7 @@ import rocksdict
 from kvstore.node import snapshots
 from kvstore.node.clock import SystemClock
 from kvstore.storage import rocksdb
-from tests.simulation.planted import replication, transactions
+from tests.simulation.planted import clocks, replication, transactions
 from tests.simulation.planted.registry import searchable_in
 
 OFFSET: Final = struct.Struct("<q")
@@ -44,7 +44,7 @@ HOLD_MS: Final = 1_000
 """Replaces the 50 ms in which all nodes must agree on a snapshot. They share the CPUs with all
 clients here, and might never do so."""
 
-PLANTED: Final = searchable_in(replication) | searchable_in(transactions)
+PLANTED: Final = searchable_in(clocks) | searchable_in(replication) | searchable_in(transactions)
 
 
 def set_offset(file: Path, offset_ms: int) -> None:

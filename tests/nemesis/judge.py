@@ -125,7 +125,7 @@ def judge_chunk(directory: Path, chunk: int, spans: Sequence[Span], skew: float)
                 verdict.wide_seconds.append(seconds)
                 if not is_hurt:
                     verdict.calm_wide_seconds.append(seconds)
-    checker = Checker(skew=skew)
+    checker = Checker(skew, lambda op: op.ended is None or times.touch(op.began, op.ended))
     for group in groups_of(events):
         verdict.groups += 1
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -12,7 +11,11 @@ import pytest
 from kvstore.cluster.gossip.messages import Ping, PingAck, PingNack, PingReq
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Sends, Swim
+from kvstore.node.clock import SystemClock
+from kvstore.node.cluster_clock import ClusterClock
 from kvstore.node.gossip import GossipDriver
+from kvstore.wire.protocol import Gossip
+from tests.simulation.runtime.machines import SimClock
 from tests.simulation.runtime.network import Network
 from tests.simulation.runtime.process_loop import Process, Universe
 from tests.support.waiting import WAIT_S
@@ -20,13 +23,12 @@ from tests.support.waiting import WAIT_S
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.gossip.messages import GossipMessage
-    from kvstore.wire.protocol import Gossip
 
 pytestmark = pytest.mark.virtual_time
 
 
 def now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
+    return SystemClock().now_ms()
 
 
 class Links:
@@ -44,14 +46,15 @@ async def test_a_helper_answers_in_time_though_its_own_period_is_long() -> None:
     swim = Swim(1, SwimSettings(probe_interval_ms=3_600_000), random.Random(0), now_ms())
     swim.join((2, 3), now_ms())
     links = Links()
-    driver = GossipDriver(swim, links, lambda node, state: None, lambda: 1, lambda: None, now_ms)
+    clock = ClusterClock(1, SystemClock())
+    driver = GossipDriver(swim, links, lambda node, state: None, lambda: 1, lambda: None, clock)
     driver.start()
     target, ping = await links.sent.get()
     assert isinstance(ping, Ping)
     while not isinstance((await links.sent.get())[1], PingReq):  # the last thing due for an hour
         pass
-    driver.receive(5 - target, PingAck(ping.number, []))
-    driver.receive(2, PingReq(77, 3, []))
+    driver.receive(5 - target, Gossip(PingAck(ping.number, [])))
+    driver.receive(2, Gossip(PingReq(77, 3, [])))
     async with asyncio.timeout(WAIT_S):
         while not isinstance((await links.sent.get())[1], PingNack):
             pass
@@ -71,21 +74,19 @@ async def test_the_driver_sleeps_between_an_answered_probe_and_the_next() -> Non
     universe = Universe()
     network = Network(universe, random.Random(0), delay_seconds=0.001, slow_chance=0.0)
     process = Process(universe, network, "n1")
-
-    def virtual_ms() -> int:
-        return round(universe.now * 1_000)
+    clock = ClusterClock(1, SimClock(universe))
 
     class Answering:
         def send_gossip(self, node: NodeId, frame: Gossip) -> bool:
             assert isinstance(frame.message, Ping)
-            process.call_soon(driver.receive, node, PingAck(frame.message.number, []))
+            process.call_soon(driver.receive, node, Gossip(PingAck(frame.message.number, [])))
             return True
 
-    swim = Counted(1, SwimSettings(probe_interval_ms=100), random.Random(0), virtual_ms())
-    swim.join((2, 3), virtual_ms())
+    swim = Counted(1, SwimSettings(probe_interval_ms=100), random.Random(0), clock.now_ms())
+    swim.join((2, 3), clock.now_ms())
     driver = process.run_within(
         lambda: GossipDriver(
-            swim, Answering(), lambda node, state: None, lambda: 1, lambda: None, virtual_ms
+            swim, Answering(), lambda node, state: None, lambda: 1, lambda: None, clock
         )
     )
     process.call_soon(driver.start)

@@ -43,6 +43,7 @@ async def test_the_clock_is_right_though_the_first_answer_comes_late(gateways):
 
         seconds = 1
         get_entry = client.get_entry
+        _run = client._run
 
         async def put(self, *arguments, **options):
             await asyncio.sleep(self.seconds)

@@ -25,6 +25,7 @@ from tests.simulation.search.plan import (
     with_liveness,
     with_read_waits,
     with_speeds,
+    with_wrong_clock,
 )
 from tests.simulation.search.shrink import Shrinker, run, story
 from tests.simulation.workloads.points import with_points
@@ -77,7 +78,8 @@ class Summary(NamedTuple):
 def plan_of(seed: int) -> Plan:
     """Return the plan of a seed with all optional parts that it draws."""
     plan = with_copies(seed, with_liveness(seed, draw_whole_plan(seed)))
-    return with_points(seed, with_read_waits(seed, with_speeds(seed, plan)))
+    plan = with_points(seed, with_read_waits(seed, with_speeds(seed, plan)))
+    return with_wrong_clock(seed, plan)
 
 
 def run_seed(seed: int) -> Summary:

@@ -8,11 +8,11 @@ the pieces of the new value begin again at offset 0.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore.cli.files.rows import BadRow
 from kvstore.cli.formats import entry_bytes, piece_bytes
+from kvstore.client.lowlevel import cluster_time, datetime_of, run_flow
 from kvstore.client.outcomes import LargeValue, shown, text_key
 from kvstore.errors import BadRequest, ValueReplaced, VersionConflict, WrongType
 
@@ -152,7 +152,8 @@ class Assembly:
 
     def _begin(self, piece: Piece) -> list[BadRow]:
         self._key = piece.key
-        if piece.expires_at is not None and piece.expires_at <= datetime.now(UTC):
+        expiry = piece.expires_at
+        if expiry is not None and expiry <= datetime_of(run_flow(self._client, cluster_time)):
             self.expired += 1
             return []
         token = self.resume

@@ -1,8 +1,8 @@
 """The gateway's estimate of the nodes' clock.
 
-Nodes decide when a key expires, and their protocol has no clock readings. So the gateway stores a
-record with a time to live, and computes the nodes' time from its expiry time. Between two such
-measurements it uses its monotonic clock, so the wall clock of its machine does not matter.
+A slot's primary decides when a key expires. So the gateway stores a record with a time to live, and
+computes the primary's time from its expiry time. Between two such measurements it uses its
+monotonic clock, so the wall clock of its machine does not matter.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from kvstore.client.lowlevel import async_run_flow, cluster_time
 from kvstore.common.tasks import start_logged
 from kvstore.errors import KVError
 from kvstore.redis.storage.records import CLOCK
@@ -61,7 +62,7 @@ class Clock:
 
         Args:
             tag: The key prefix for the temporary record that is written to measure the time. If the
-                client's access token cannot write under this prefix, the estimate stays unchanged.
+                client's access token cannot write under this prefix, the gateway asks a node once.
         """
         if time.monotonic() < self._fresh_until:
             return
@@ -74,7 +75,13 @@ class Clock:
     async def _measure(self, key: bytes) -> None:
         offsets_us = []
         try:
-            for _ in range(SAMPLES):
+            asked_us = _monotonic_us()
+            told_ms = await async_run_flow(self._client, cluster_time)
+            # R50: while the time is unknown, a time to live may count from a clock that is ahead.
+            is_first = not self._fresh_until
+            if told_ms and is_first:
+                self._offset_us = 1_000 * told_ms - asked_us
+            for _ in range(SAMPLES if told_ms or is_first else 0):
                 begin_us = _monotonic_us()
                 await self._client.put(key, None, ttl=MEASURE_INTERVAL_S)
                 entry = await self._client.get_entry(key)

@@ -13,7 +13,7 @@ no order explains what others saw. Exactly-once and durability need no checkers 
 because a lost or repeated increment, or a lost acknowledged write, has no order either.
 
 Only expiry depends on clocks. A record with a time to live may be gone as soon as the fastest clock
-says so, and must be gone when the slowest does.
+says so, and must be gone when the slowest does, unless a node does not know the time (rule 50).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
 NEVER = float("inf")
 STEPS_MAX = 300_000
@@ -158,10 +158,14 @@ class Checker:
 
     Args:
         skew: Largest difference between clocks in seconds, plus the length of a clock tick.
+        may_be_late: Whether a node may not have known the time during an operation.
     """
 
-    def __init__(self, skew: float = 0.0) -> None:
+    def __init__(
+        self, skew: float = 0.0, may_be_late: Callable[[Event], bool] = lambda _: False
+    ) -> None:
         self.skew = skew
+        self.may_be_late = may_be_late
 
     def faults(self, events: Sequence[Event]) -> list[list[Event]]:
         """Return the groups of operations that have no explanation.
@@ -236,7 +240,7 @@ class Checker:
         """Return what the key may hold at the moment of the operation."""
         if held is None or held.expires == NEVER:
             return [held]
-        if op.began_at > held.latest + self.skew:
+        if op.began_at > held.latest + self.skew and not self.may_be_late(op):
             return [None]
         if op.ended_at < held.expires - self.skew:
             return [held]

@@ -117,6 +117,10 @@ class Chaos:
                     universe.at(universe.now + rng.choice((0.1, 0.7, 3.0)), process.resume)
             case "stop":
                 machine.stop()
+            case "leap":  # always the same machine, so that only one clock is wrong
+                world = self._world
+                wrong = world.machines[world.seed % world.plan.nodes]
+                wrong.clock.skew_ms = 1_000 * rng.choice(world.plan.leaps_s)
             case "jump":
                 half = 500 * self._world.plan.skew_seconds
                 machine.clock.skew_ms = int(rng.uniform(-half, half))

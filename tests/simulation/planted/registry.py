@@ -35,6 +35,8 @@ class Search(Enum):
     """Clusters with the workload of `ladders` (rules 47 and 48)."""
     ONE_NODE = auto()
     """Clusters with transactions that begin with one node (rule 36)."""
+    WRONG_CLOCK = auto()
+    """Clusters in which one clock is wrong by hours (rule 50)."""
 
 
 class Bug(NamedTuple):

@@ -70,6 +70,8 @@ LASTING_FAULTS = (
 
 OTHER_COPIES_SHARE = 0.3
 READ_WAITS_SHARE = 0.25
+WRONG_CLOCK_SHARE = 0.2
+LONG_TTL_S = 3_600.0
 SLOW_SHARE = 0.15
 SYNCS_A_JOB = 40
 BYTES_A_JOB = 500_000
@@ -242,6 +244,8 @@ class Plan:
     read_seconds: float = 0.0
     """Time for which each read of a record blocks a node."""
     snapshot_reads: bool = False
+    leaps_s: tuple[int, ...] = ()
+    """The errors that the fault "leap" gives to one machine's clock; see `with_wrong_clock`."""
 
     def __str__(self) -> str:
         parts = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "faults"]
@@ -484,6 +488,25 @@ def _draw_knobs(rng: Random, allowed: tuple[str, ...], *, crowded: bool) -> Knob
         retried=rng.choice((2, 1_024)),
         scrub_bytes_per_s=131_072 if "rot" in allowed else 16_384,
         crowded=crowded,
+    )
+
+
+def with_wrong_clock(seed: int, plan: Plan, share: float = WRONG_CLOCK_SHARE) -> Plan:
+    """Let one clock be wrong by hours in some seeds, whose keys live for `LONG_TTL_S` (R50)."""
+    rng = rng_of(seed, "wrong clock")
+    if rng.random() >= share or plan.nodes < 3:
+        return plan
+    # A node that starts alone cannot know that it is behind, and could serve slots of one copy.
+    has_copies = plan.copies > 1 and all(fault.kind != "replicate" for fault in plan.faults)
+    leaps = _draw_faults(rng, ("leap",), plan.chaos_seconds, plan.round_seconds, 3.0)
+    first = 1 + max((fault.number for fault in plan.faults), default=0)
+    numbered = [fault._replace(number=first + n) for n, fault in enumerate(leaps)]
+    return replace(
+        plan,
+        skew_seconds=2.0,
+        kinds=(*plan.kinds, "ttl", "ttl", "get"),
+        faults=tuple(sorted((*plan.faults, *numbered))),
+        leaps_s=(0, 7_200, 86_400, *((-7_200, -86_400) if has_copies else ())),
     )
 
 

@@ -21,12 +21,14 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager, nullcontext
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 from kvstore.storage.ordered_index import IndexState
 from tests.simulation.checkers.cluster_invariants import ClusterInvariants
 from tests.simulation.checkers.linearizability import Checker, invented, written_twice
 from tests.simulation.checkers.liveness import Liveness
 from tests.simulation.checkers.ordered_index import check_ordered_index
+from tests.simulation.checkers.unknown_times import UnknownTimes
 from tests.simulation.faults.chaos import COPIES_MIN, Chaos
 from tests.simulation.faults.commit_steps import Steps
 from tests.simulation.faults.slowness import Slowness
@@ -34,8 +36,10 @@ from tests.simulation.runtime.machines import PORT, SPARES, Caller, Machine, Mac
 from tests.simulation.runtime.network import Network, ack_timeouts
 from tests.simulation.runtime.process_loop import Universe, Violation
 from tests.simulation.search.knobs import turned
-from tests.simulation.search.plan import draw_plan, rng_of
+from tests.simulation.search.plan import LONG_TTL_S, draw_plan, rng_of
 from tests.simulation.search.state_log import StateLog
+from tests.simulation.workloads import across_slots
+from tests.simulation.workloads import keys as key_workload
 from tests.simulation.workloads.across_slots import (
     CALM_TIMEOUT_S,
     KEY_PREFIX,
@@ -130,6 +134,7 @@ class World:
         self.allowance_s = 0.0
         """Added to the limits on progress in a seed with slow disks or links."""
         self._index_rng = rng_of(seed, "discarded indexes")
+        self._unknown_times = UnknownTimes(self.universe)
         self._last_look = 0
         self._healed_at = 0.0
         self.serving_seconds = 0.0
@@ -160,6 +165,9 @@ class World:
             patches.enter_context(turned(self.plan.knobs))
             patches.enter_context(self.invariants.listening())
             patches.enter_context(ack_timeouts())
+            patches.enter_context(self._unknown_times.recording())
+            for workload in (key_workload, across_slots) if self.plan.leaps_s else ():
+                patches.enter_context(patch.object(workload, "TTL_S", LONG_TTL_S))
             work = self.plan.transactions
             patches.enter_context(self.steps.disturbed(work.step_fault_chance if work else 0.0))
             self._begin()
@@ -491,7 +499,7 @@ class World:
                 yield f"{wrong[:3]}; {observer.describe_errors()}"
 
     def _judge(self) -> None:
-        checker = Checker(skew=self.plan.skew_seconds + 0.01)
+        checker = Checker(self.plan.skew_seconds + 0.01, self._unknown_times.overlap)
         faults = checker.faults(self.history.events)
         if faults:
             lines = "\n".join(map(str, faults[0]))

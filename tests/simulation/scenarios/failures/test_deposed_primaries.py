@@ -32,16 +32,19 @@ def check_absence(core, deadline):
 
 
 def value_after_a_check_for_absence():
-    cluster, primary, _ = cluster_with_a_key()
+    cluster, primary, others = cluster_with_a_key()
     db = cluster.caller.client
     # These expire first, and keep the background deletion busy.
     cluster.call(db.batch({f"{{other}}{n}": n for n in range(1_000)}, ttl=50))
     cluster.call(db.put("key", "old", ttl=60))
-    primary.clock.skew_ms = 61_000
+    for machine in cluster.machines:
+        machine.clock.skew_ms = 61_000
     core, expired_ms = primary.node.table.reads.ctx, primary.clock.unix_ms()
     assert cluster.universe.run(cluster.universe.now + 5, lambda: core.unix_ms >= expired_ms)
     assert isinstance(cluster.call(async_run_flow(db, check_absence)), Done)
     primary.crash(silently=False)
+    for machine in others:
+        machine.clock.skew_ms = 0
     return cluster.call(db.get("key"))
 
 

@@ -62,9 +62,9 @@ async def put_and_delete_many(db: AsyncClient, turn: int) -> None:
 @pytest.mark.parametrize(
     ("operation", "keys", "nodes_max", "client_max"),
     [
-        (get, 1, 40 if IS_COMPILED else 65, 17),
-        (put, 1, 184, 20),
-        (get_many, MANY, 1.56 if IS_COMPILED else 3.37, 1),
+        (get, 1, 43 if IS_COMPILED else 68, 17),
+        (put, 1, 197, 20),
+        (get_many, MANY, 1.65 if IS_COMPILED else 3.46, 1),
         pytest.param(put_many, MANY, 28, 1.5, marks=pytest.mark.long),
         pytest.param(put_and_delete_many, MANY, 68, 2.5, marks=pytest.mark.long),
     ],
