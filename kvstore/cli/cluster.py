@@ -231,15 +231,16 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
         click.echo(f"insecure (open to anyone who can reach the ports): {', '.join(insecure)}")
     if index := _index_summary(report.nodes):
         click.echo(f"ordered index: {index}")
+    now_ms = report.unix_ms or int(1_000 * time.time())
     if report.backup_ms:
-        click.echo(f"last backup: {human_time(int(1_000 * time.time()) - report.backup_ms)} ago")
+        click.echo(f"last backup: {human_time(now_ms - report.backup_ms)} ago")
     if point := report.backup_point:
         click.echo(
             f"continuous backup: every {human_time(point.every_ms)}, "
             f"newest point {human_time(point.age_ms)} ago"
         )
     if report.backup_begun_ms > report.backup_ms:
-        begun = human_time(int(1_000 * time.time()) - report.backup_begun_ms)
+        begun = human_time(now_ms - report.backup_begun_ms)
         click.echo(f"a backup began {begun} ago and is not complete")
     if why := _why_more_slots(report):
         its_slots = "single slot" if report.slot_count == 1 else f"{report.slot_count:,} slots"

@@ -12,7 +12,7 @@ import click
 
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import Duration, cluster_options, connect, output_option, print_rows
-from kvstore.errors import AuthError, KVError, OutcomeUnknown
+from kvstore.errors import AuthError, KVError, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -80,6 +80,8 @@ def create(
     """
     from kvstore.security.tokens import TokenList, create_token
 
+    now_s = _cluster_time_s(url, timeout)
+
     def add(known: TokenList) -> tuple[TokenList, tuple[str, set[Token]]]:
         changed, text = create_token(
             known,
@@ -89,8 +91,8 @@ def create(
             metrics=metrics,
             backup=backup,
             admin=admin,
-            expires=0 if expires is None else int(time.time() + expires),
-            now_s=int(time.time()),
+            expires=0 if expires is None else int(now_s + expires),
+            now_s=int(now_s),
         )
         return changed, (text, set(known.tokens) - set(changed.tokens))
 
@@ -147,6 +149,20 @@ def revoke(url: str, timeout: float, name: str) -> None:
     revoked = _run(url, lambda record: record.change(remove, _ms(timeout)))
     click.echo(f"{name} is revoked", err=True)
     _keep_names(url, timeout, revoked, "revoked")
+
+
+def _cluster_time_s(url: str, timeout: float) -> float:
+    """Return the cluster's time, by which a new token expires and old ones are removed."""
+    from kvstore.client.lowlevel import cluster_time, run_flow
+
+    with connect(url, timeout) as db:
+        unix_ms = run_flow(db, cluster_time)
+    if not unix_ms:
+        raise Unavailable(
+            "no token was created, because the cluster does not know the time: its clocks "
+            "disagree, or most machines are down. Run `kvstore status`"
+        )
+    return unix_ms / 1_000
 
 
 def _keep_names(url: str, timeout: float, removed: set[Token], why: str) -> None:
