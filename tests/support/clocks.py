@@ -1,4 +1,4 @@
-"""Replaces the clocks that the product reads, for `virtual_time` and `steady_clock`."""
+"""Replaces the clocks that the product reads, mainly for `virtual_time` and `steady_clock`."""
 
 import time
 from contextlib import contextmanager
@@ -34,6 +34,16 @@ def replaced_clocks(replacement):
             yield
         finally:
             _set_system_clock(monotonic)
+
+
+def told_time(unix_s):
+    """Return a replacement for the flow `cluster_time`, as if a node told this time."""
+
+    def flow(core, deadline):
+        yield from core.ready(deadline)
+        return int(1_000 * unix_s)
+
+    return flow
 
 
 def _set_system_clock(monotonic):

@@ -2,12 +2,12 @@
 
 import json
 import time
-from types import SimpleNamespace
 
 import pytest
 
 from kvstore.backup import preview
 from kvstore.models import Registry
+from tests.support.clocks import told_time
 from tests.support.cluster_processes import command_here
 
 pytestmark = pytest.mark.long
@@ -81,7 +81,7 @@ def test_expired_keys_would_not_be_created(node_db, run, monkeypatch):
     node_db.put("session:1", 1, ttl=600)
     run("backup")
     node_db.delete("session:1")
-    monkeypatch.setattr(preview, "time", SimpleNamespace(time=lambda: time.time() + 700))
+    monkeypatch.setattr(preview, "cluster_time", told_time(time.time() + 700))
     predicted = dry_run(run)
     assert predicted["expired"] == 1
     assert predicted["created"] == 0
