@@ -34,8 +34,7 @@ def check_absence(core, deadline):
 def value_after_a_check_for_absence():
     cluster, primary, others = cluster_with_a_key()
     db = cluster.caller.client
-    # These expire first, and keep the background deletion busy.
-    cluster.call(db.batch({f"{{other}}{n}": n for n in range(1_000)}, ttl=50))
+    primary.node.table._expiry.tick = lambda _: None  # only the check may delete the key
     cluster.call(db.put("key", "old", ttl=60))
     for machine in cluster.machines:
         machine.clock.skew_ms = 61_000
