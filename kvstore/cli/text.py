@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.cli.output import is_terminal
 from kvstore.client import LargeValue
 from kvstore.common.units import human_bytes
 from kvstore.values.json import dump_json
@@ -16,10 +17,10 @@ if TYPE_CHECKING:
     from kvstore.client.scanning import ScanPage
 
 VALUE_SHOWN_MAX = 80
-"""Maximum number of characters of a value that a table shows."""
+"""Maximum number of characters of a value that a table shows on a terminal."""
 
 _CONTROL_CHARACTERS = {code: repr(chr(code))[1:-1] for code in (*range(32), *range(127, 160))}
-"""Escapes for tables, so that keys and values cannot send commands to a terminal."""
+"""Escapes for tables, so that each key and value stays in its line."""
 
 
 def key_argument(text: str) -> str | bytes:
@@ -51,12 +52,13 @@ def shown(key: str | bytes) -> str:
 
 
 def preview(value: Any, *, whole: bool) -> str:
-    """Format a value as one line of a table. Long text is truncated unless ``whole`` is set."""
+    """Format a value as one line of a table. A terminal gets only its start, unless ``whole``."""
     if isinstance(value, LargeValue):
         return f"({human_bytes(value.size)})"
-    text = " ".join(value.split()) if isinstance(value, str) else dump_json(value).decode()
-    text = text.translate(_CONTROL_CHARACTERS)
-    return text if whole or len(text) <= VALUE_SHOWN_MAX else f"{text[: VALUE_SHOWN_MAX - 3]}..."
+    text = shown(value if isinstance(value, str) else dump_json(value).decode())
+    if whole or len(text) <= VALUE_SHOWN_MAX or not is_terminal():
+        return text
+    return f"{text[: VALUE_SHOWN_MAX - 3]}..."
 
 
 def report_unreadable(page: ScanPage) -> None:

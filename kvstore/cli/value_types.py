@@ -1,28 +1,25 @@
-"""The warning of `kvstore put` when it changes the type of a value without being told to.
+"""The check that keeps `kvstore put` from changing the type of a value without being told to.
 
-`get` prints a dict as JSON, and `put` stores that as bytes, which `get` then prints the same way.
-So `put` first reads the start of the old value. That read is optional: it has a short timeout, and
-if it fails, there is no warning.
+`get` prints a dict as JSON, and `put` would store that as bytes, which `get` then prints the same
+way. So `put` first reads the start of the old value. The read and the write are separate calls;
+only ``--if-version`` excludes a write of another client between them.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import shlex
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-import click
-
+from kvstore.client.lowlevel import run_flow
 from kvstore.client.outcomes import shown
 from kvstore.client.scanning.file_listing import read_head
-from kvstore.cluster.records import is_manifest, value_at
-from kvstore.common.shared_directory import LocalAddress
-from kvstore.errors import KVError
-from kvstore.values.codec import check_key
+from kvstore.cluster.records import content_type_of, is_manifest, record_version, value_at
+from kvstore.errors import BadRequest, CorruptValue
+from kvstore.values.codec import check_key, version_to_text
 
 if TYPE_CHECKING:
-    from kvstore.client import Client, Key
-
-TIMEOUT_SHARE: Final = 0.1
-"""Share of the command's timeout for connecting, and again for reading the old value."""
+    from kvstore.client import Client, ClientCore, Key
+    from kvstore.client.lowlevel import Flow
 
 _TYPES: Final = {
     "a dict": (*range(0x80, 0x90), 0xDE, 0xDF),
@@ -37,38 +34,54 @@ _TYPES: Final = {
 """The first bytes of each type in MessagePack."""
 
 
-def stored_type(client: Client, key: Key, timeout_s: float) -> str | None:
-    """Return the type of a key's value in words; None if the key is absent or cannot be read.
+class Stored(NamedTuple):
+    """What a put would replace. ``type`` is a key of `_TYPES`."""
+
+    type: str
+    content_type: str
+    version: str
+
+
+def read_stored(client: Client, key: Key) -> Stored | None:
+    """Describe a key's value; None if it is absent or damaged, or the token may not read it.
 
     Raises:
-        KVError: the key is invalid, or a local store cannot be opened.
+        KVError: The key is invalid, or the cluster does not answer.
     """
     raw_key = check_key(key)
-    driver = client._driver
-    core = client._core
-    if isinstance(core.table.seeds[0], LocalAddress):  # its owner process may have to start first
-        driver.run(core.ready(driver.deadline(timeout_s)))
-    try:
-        driver.run(core.ready(driver.deadline(TIMEOUT_SHARE * timeout_s)))
+
+    def flow(core: ClientCore, deadline: float) -> Flow[bytes | None]:
+        yield from core.ready(deadline)
         if not raw_key.startswith(core.table.readable):  # a refused read would be audited
             return None
-        head = driver.run(read_head(core, driver.deadline(TIMEOUT_SHARE * timeout_s), key))
-    except KVError:  # the write reports its own errors, and may replace a damaged value
+        return (yield from read_head(core, deadline, key))
+
+    try:
+        head = run_flow(client, flow)
+    except CorruptValue:  # a put is the way to replace a damaged value
         return None
     if head is None:
         return None
-    if is_manifest(head):
-        return "bytes"
     first = head[value_at(head)]
-    return next((name for name, firsts in _TYPES.items() if first in firsts), None)
+    names = (name for name, firsts in _TYPES.items() if first in firsts)
+    name = "bytes" if is_manifest(head) else next(names, None)
+    if name is None:
+        return None
+    return Stored(name, content_type_of(head), version_to_text(record_version(head)))
 
 
-def warn_of_new_type(key: Key, old: str | None, *, is_text: bool) -> None:
-    """Warn if text, or else bytes, has replaced a value whose `stored_type` was another one."""
+def refuse_new_type(key: Key, stored: Stored, *, is_text: bool) -> None:
+    """Raise `BadRequest` if text, or else bytes, would replace a value of another type."""
     new = "text" if is_text else "bytes"
-    if old not in (None, new):
-        click.echo(
-            f"kvstore: warning: {shown(key)} held {old}, and now holds {new}. Add --json to store "
-            "JSON; without it, VALUE is stored as text, and a file or stdin as bytes",
-            err=True,
-        )
+    if stored.type == new:
+        return
+    options = {
+        "text": "--text",
+        "bytes": f"--content-type {shlex.quote(stored.content_type)}",
+    }
+    to_change = "--text" if is_text else "--content-type ''"
+    raise BadRequest(
+        f"key {shown(key)} holds {stored.type}, and this would store {new}; nothing was written. "
+        f"To keep the type, add {options.get(stored.type, '--json')}. To store {new}, add "
+        f"{to_change}"
+    )

@@ -60,8 +60,8 @@ def watch(
     key changed again before this change could be sent) or "reset" (changes were missed; the current
     keys follow).
 
-    -o json prints one JSON object per line. -o name prints only the keys. -o wide also prints
-    versions, and does not shorten values.
+    -o json prints one JSON object per line. -o name prints only the keys. On a terminal, long
+    values are shortened, except with -o wide, which adds their versions.
 
     After `kill -9`, --resume can print the last second's changes again.
     """

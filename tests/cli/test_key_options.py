@@ -73,7 +73,7 @@ def test_a_repeated_table_and_replaced_rows_get_remarks(db, tmp_path):
     dump = tmp_path / "shop.sql"
     dump.write_text("COPY t (a, b) FROM stdin;\n1\t1\n1\t2\n\\.\n")
     status, text = run("load", dump, "--table", "other", "--table", "t", "--key", "a")
-    assert (status, db.get("1")) == (0, {"a": "1", "b": "2"})
+    assert (status, db.get("1")) == (2, {"a": "1", "b": "2"})
     assert "kvstore: --table is repeated" in text
     assert "--key FIELD,FIELD" in text
 

@@ -3,11 +3,12 @@
 import base64
 import io
 import json
+from itertools import chain
 
 import pytest
 
 from kvstore.cli.files.reading import Options, read_rows
-from kvstore.cli.files.rows import Shape
+from kvstore.cli.files.rows import BadRow, Row, Shape
 from kvstore.cli.files.source import Source, open_source
 from kvstore.errors import BadRequest
 from tests.cli.test_load_files import read
@@ -36,12 +37,12 @@ def long_export(**layout):
 
 @pytest.mark.parametrize("size", [1, 5_000])
 @pytest.mark.parametrize("write", [export, json.dumps])
-def test_a_remark_counts_the_keys_with_a_lease(write, size):
+def test_keys_with_a_lease_are_left_out(write, size):
     entries = [entry(f"/{lease}", "x" * size, lease=lease) for lease in (0, 7, 2**62)]
-    notes = []
-    good, _ = read(write([*entries, entry("/limit", "5")]), notes=notes)
-    assert len(good) == 4
-    assert "2 keys with a lease" in notes[-1]
+    source = Source(io.BytesIO(write([*entries, entry("/limit", "5")]).encode()), "stdin")
+    rows = [*chain.from_iterable(read_rows(source, Shape(), Options(), [].append))]
+    assert [row.key for row in rows if isinstance(row, Row)] == [b"/0", b"/limit"]
+    assert ["--lease-ttl" in row.reason for row in rows if isinstance(row, BadRow)] == [True] * 2
 
 
 @pytest.mark.parametrize("layout", [{"separators": ",:"}, {"indent": 2}, {"sort_keys": True}])

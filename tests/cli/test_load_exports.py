@@ -40,10 +40,7 @@ def export(content, **options):
 @pytest.mark.parametrize("name", OUTFILES)
 def test_an_outfile_gives_the_values_of_the_table(name):
     content = (EXPORTS / f"{name}.txt").read_bytes()
-    assert export(content, keep_null=True) == TABLE
-    notes = []
-    assert export(content, notes=notes) == TABLE | {"k06": ""}
-    assert "--keep-null" in " ".join(notes)
+    assert export(content) == TABLE
 
 
 def test_the_output_of_the_client_gives_the_values_of_the_table():
@@ -55,37 +52,58 @@ def test_the_output_of_the_client_gives_the_values_of_the_table():
 @pytest.mark.parametrize(
     ("content", "values"),
     [
-        ('1\t"open\n2\t12"\n', ['"open', '12"']),
+        ('1\t"open\n2\t12\n', ['"open', "12"]),
+        ('1\t"Hi," she said\n', ['"Hi," she said']),
+        ('a\t"dark"\n', ['"dark"']),
+        ('"1","a"\n"2",\\N\n', ["a", None]),
+        ('1,NULL\n2,"NULL"\n3,"a,NULL,b"\n', [None, "NULL", "a,NULL,b"]),
         ('1\t"a"\n2\t"b"\n3\tc\n', ['"a"', '"b"', "c"]),
         ('1\t"a\tb"\n2\t"c"\n', ["a\tb", "c"]),
         ('1,"Main St\nBath, UK"\r\n2,"b"\r\n', ["Main St\nBath, UK", "b"]),
-        ('1,"Main St\nBath, UK"\n', ["Main St\nBath, UK"]),
-        ('key,value\n1,"a"\n', ["a"]),
+        ('1,"Main St\nBath"\n', ["Main St\nBath"]),
+        ('key,value\n1,"a,b"\n', ["a,b"]),
         ('"1","a\tb"\n', ["a\tb"]),
         ("1\ta\r\n2\tb\n", ["a\r", "b"]),
         ("1\ta\r\n2\tb", ["a", "b"]),
         ("1\ta\r2\tb\r", ["a", "b"]),
-        ("1,5\tbolt\n", ["bolt"]),
+        ("bolt\t1,5\n", ["1,5"]),
     ],
 )
 def test_a_few_rows_show_the_form_of_an_export(content, values):
     assert list(export(content).values()) == values
 
 
+def test_a_bad_row_does_not_change_the_line_end():
+    good, bad = read("1\ta\r\n2\\\r\nb\r\n", form="mysql", columns="key,value")
+    assert (good, [*bad]) == ({"1": "a"}, [2])
+
+
 def test_the_form_is_decided_at_the_first_quote():
-    assert export("1\t\\N\n" * 1_001 + '2\t"a"\n')["2"] == "a"
+    assert export("1\t\\N\n" * 1_001 + '2\t"a\tb"\n')["2"] == "a\tb"
     assert export("1\ttext\n" * 1_001 + '2\t"a"\n')["2"] == '"a"'
 
 
-def test_an_option_settles_an_export_that_has_two_readings():
-    notes = []
-    assert export('1\t"dark"\n', notes=notes) == {"1": "dark"}
+@pytest.mark.parametrize(
+    "content",
+    [
+        '1\t"dark"\n',
+        '1\t"open\n2\t12"\n',
+        '1,"Main St\nBath, UK"\n',
+        '"a"\t"b"\n' * 5 + '1\t"c"\n',
+        '"a"\t"b"\n' * 1_001 + '"c"\tplain\n',
+    ],
+    ids=range(5),
+)
+def test_an_export_that_has_two_readings_needs_an_option(content):
+    with pytest.raises(BadRequest, match=r"--enclosed .* --not-enclosed"):
+        export(content)
+
+
+def test_an_option_settles_the_quotes():
     assert export('1\t"dark"\n', enclosed=False) == {"1": '"dark"'}
-    assert export('a\t"dark"\n', notes=notes) == {"a": '"dark"'}
     assert export('a\t"dark"\n', enclosed=True) == {"a": "dark"}
-    assert [note.split()[-1] for note in notes] == ["--not-enclosed", "--enclosed"]
     with pytest.raises(BadRequest, match="need --format mysql"):
-        read("key,value\n", keep_null=True)
+        read("key,value\n", enclosed=True)
 
 
 @pytest.mark.parametrize(
@@ -94,13 +112,10 @@ def test_an_option_settles_an_export_that_has_two_readings():
         ("stdin", "bolt\t1,50\nnut\t0,25\n", ("bolt", "1,50")),
         ("a.csv", "bolt\t1,50,2\n", ("bolt", "1,50,2")),
         ("a.tsv", "Lovelace, Ada\t36\n", ("Lovelace, Ada", "36")),
-        ("a.csv", "a,x\ty\n", ("a", "x\ty")),
         ("stdin", 'a,"x\ty"\nb,z\n', ("a", "x\ty")),
         ("stdin", "bolt;1,50\nnut;2\n", ("bolt", "1,50")),
-        ("stdin", "a,x;y\n", ("a", "x;y")),
-        ("a.csv", "user;1,Ada\n", ("user;1", "Ada")),
-        ("stdin", 'user|1,"1,50"\n', ("user|1", "1,50")),
-        ("stdin", "user|1,Ada\n", ("user|1", "Ada")),
+        ("stdin", "a,x;y\nb,z\n", ("a", "x;y")),
+        ("stdin", '\na,"x\ny;z"\n', ("a", "x\ny;z")),
         ("stdin", "\na\tb\n", ("a", "b")),
     ],
 )
@@ -110,8 +125,13 @@ def test_the_delimiter_of_a_table_without_a_header_is_found(name, content, first
 
 
 @pytest.mark.parametrize(
-    "content", ["bolt;1,50\n", 'bolt;"a,b"\n', "bolt|1,50\n", "Lovelace, Ada\t36\n"]
+    "content",
+    [
+        *("bolt;1,50\n", 'bolt;"a,b"\n', "bolt|1,50\n", "Lovelace, Ada\t36\n", "a,x;y\n"),
+        "a,x;y\nb,1\nc,2\nd;3\n",  # no majority decides
+        "a:1\nb:2\n",
+    ],
 )
-def test_two_likely_delimiters_are_refused(content):
+def test_an_uncertain_delimiter_is_refused(content):
     with pytest.raises(BadRequest, match="Add --delimiter"):
         read(content, columns="key,value")

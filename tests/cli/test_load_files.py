@@ -90,13 +90,8 @@ def test_a_table_is_read_as_a_person_reads_it(name: str, encoding: str) -> None:
 @pytest.mark.parametrize("form", ["jsonl", "csv"])
 @pytest.mark.parametrize("text", ['{"id": 1}', '\n\n{"id": 1}', "id,name\n1,Ada", 'id\n"1\n2'])
 def test_a_file_that_ends_within_a_character_is_refused(text: str, form: str) -> None:
-    with pytest.raises(BadRequest, match=r"line \d is not valid utf-16-le: truncated"):
+    with pytest.raises(BadRequest, match=r"is not UTF-16: line \d has the byte.*--encoding"):
         read(text.encode("utf-16")[:-1], "id", form=form)
-
-
-def test_a_pipe_whose_first_line_alone_looks_like_utf16_is_utf8() -> None:
-    good, bad = read(b'x\0\n{"id": 1, "name": "Ada"}', "id", form="jsonl")
-    assert ([*good], [*bad]) == (["1"], [1])
 
 
 def test_upper_and_lower_case_of_columns_does_not_matter_if_only_one_fits() -> None:
@@ -141,7 +136,7 @@ def test_a_delimiter_that_is_not_found_can_be_given() -> None:
             "no column 'key'; its first row is 'id, name'; add --key COLUMN",
         ),
         ("id:name\n1:Ada\n", "id", "no column 'id'; .* add --delimiter"),
-        ("1,Ada\n2,Bob\nid,name\n", "id", "no column 'id'; its first row is '1, Ada'"),
+        ("1,Ada\n2,Bob\nid,name\n", "id", "line 3 looks like the header"),
         ("key,value,unit\na,5,cm\n", None, "'unit' would be lost .* add --key key"),
         ("key,name\na,Ada\n", None, "no column 'value'; .* add --key key"),
         ("key,value,json\na,5,5\n", None, "cannot be used together"),
@@ -156,13 +151,47 @@ def test_a_table_that_would_lose_something_is_refused(
 
 
 def test_rows_that_do_not_fit_the_header_are_left_out() -> None:
-    good, bad = read("id,name,\n1,Ada,\n2\n3,Cyd,,x\n4,Dan,y\n5,Eve\n", "id", form="csv")
+    text = "id,name,\n1,Ada,\n2;Bob\n3,Cyd,,x\n4,Dan,y\n5,Eve\n# end\n"
+    good, bad = read(text, "id", form="csv")
     assert good.keys() == {"1", "5"}
+    assert "--comment" in bad.pop(7)
     assert bad == {
         3: "the header has 3 columns, but this row has 1 cell",
         4: "the cell 'x' has no column in the header",
         5: "the cell 'y' has no column in the header",
     }
+
+
+@pytest.mark.parametrize("options", [{}, {"columns": "id,title,note"}])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_rows_may_omit_their_last_empty_cells(line_end: str, options: dict[str, str]) -> None:
+    lines = ['1,"a, b"', "2", ""] if options else ["id,title,note", '1,"a, b"', "2", ""]
+    rows = {
+        "1": {"id": "1", "title": "a, b", "note": ""},
+        "2": {"id": "2", "title": "", "note": ""},
+    }
+    assert read(line_end.join(lines), "id", **options) == (rows, {})
+
+
+@pytest.mark.parametrize("last", ["2,Bo", '2,"two\nlines"'])
+def test_a_short_last_row_without_a_line_end_is_left_out(last: str) -> None:
+    good, bad = read(f"id,name,city\n1,Ada\n{last}", "id")
+    assert ([*good], [*bad]) == (["1"], [3])
+    assert "may be cut off" in bad[3]
+
+
+def test_the_lines_of_a_cell_that_is_cut_off_do_not_become_keys() -> None:
+    good, bad = table('key,value\na,1\nb,"one\ntwo\nthree\n')
+    assert (good, [*bad]) == ({"a": "1"}, [3, 4, 5])
+
+
+def test_the_header_below_a_wide_title_is_named() -> None:
+    text = "# 1\nSample 7,Monday\nid,name\n1,Ada\n2,Zoë\n"
+    with pytest.raises(BadRequest, match="line 3 looks like the header"):
+        read(text, "id", comment="#")
+    with pytest.raises(BadRequest, match=r"line 2 looks like the header.*--comment"):
+        read(text[4:], "id")
+    assert read(text[4:], "id", comment="Sample") == (PEOPLE, {})
 
 
 def test_an_open_quote_loses_only_its_own_row() -> None:
@@ -213,6 +242,19 @@ def test_no_cell_of_a_dumped_table_is_a_formula() -> None:
     for text in ("=1+1", "+1", "-1", "@SUM(1)", "\t=1", "\r=1"):
         (cells,) = csv.reader([entry_bytes("csv", text, Entry(text, "1.1.1", None, "")).decode()])
         assert not any(cell.startswith(("=", "+", "-", "@", "\t", "\r")) for cell in cells)
+
+
+@pytest.mark.parametrize("text", ["=1+1", '="a"', "+1", "-1", "@SUM(1)", " =1", "'=1", "text/html"])
+def test_a_content_type_is_no_formula_and_comes_back(text: str) -> None:
+    line = entry_bytes("csv", text, Entry(b"", "1.1.1", None, text))
+    (cells,) = csv.reader([line.decode()])
+    assert not any(cell.lstrip().startswith(("=", "+", "-", "@")) for cell in cells)
+    older = io.StringIO()  # as 0.12 wrote the content type
+    csv.writer(older).writerow([*cells[:3], text.removeprefix('="a"'), cells[4]])
+    for row, expected in ((line, text), (older.getvalue().encode(), text.removeprefix('="a"'))):
+        source = Source(io.BytesIO(file_head("csv") + row), "all.csv")
+        ((loaded,),) = read_rows(source, Shape(), Options(), print)
+        assert (loaded.key, loaded.put.content_type) == (text.encode(), expected)
 
 
 # -- JSON -----------------------------------------------------------------------------------------
@@ -301,29 +343,37 @@ def test_a_file_in_an_unknown_code_page_is_refused_before_anything_is_stored(
     with open_source(str(path)) as source, pytest.raises(BadRequest) as refused:
         read_rows(source, Shape("id"), Options(), print)
     assert "line 102 has the byte 0xEB; nothing was stored" in str(refused.value)
-    assert "--encoding windows-1252  Zoë" in str(refused.value)
+    assert "--encoding" in str(refused.value)
     with open_source(str(path)) as source:
         rows = read_rows(source, Shape("id"), Options(encoding="windows-1252"), print)
         *_, last = chain.from_iterable(rows)
     assert last == make_row(102, {"key": "x", "value": {"id": "x", "name": "Zoë"}}, Shape())
 
 
-def test_a_pipe_is_checked_as_far_as_it_has_come() -> None:
-    with pytest.raises(BadRequest, match="--encoding windows-1252  Zoë"):
-        read("id,name\n1,Zoë\n".encode("windows-1252"), "id", form="csv")
+@pytest.mark.parametrize("encoding", [None, "utf-8", "windows-1252"])
+@pytest.mark.parametrize(("count", "outcome"), [(1, "nothing was"), (3_000, "some rows may have")])
+def test_a_pipe_stops_at_invalid_bytes(encoding: str, count: int, outcome: str) -> None:
+    content = b"key,value\r\n" + b"a,1\r\n" * count + b"b,\x81\r\nc,3\r\n"
+    message = f"line {count + 2} has the byte 0x81; {outcome} .*--encoding"
+    with pytest.raises(BadRequest, match=message):
+        read(content, encoding=encoding)
 
 
-def test_invalid_lines_are_left_out_if_the_encoding_is_given() -> None:
-    good, bad = read(b'key,value\na,1\nb,\xff\nc,"x\n\xff\ny"\nd,4\n', form="csv", encoding="utf-8")
-    assert good == {"a": "1", "d": "4"}
-    assert bad.keys() == {3, 4, 5, 6}
-    assert "the byte 0xFF" in bad[3]
+def test_a_json_array_is_not_read_beyond_invalid_bytes() -> None:
+    rows = [b'{"key": "%d", "value": "%b"}' % (n, b"x" * 1_000) for n in range(200)]
+    rows[100] = rows[100].replace(b"x", b"\xff")
+    good, bad = read(b"[\n" + b",\n".join(rows) + b"]", form="json")
+    assert max(map(int, good)) < 100
+    assert ["line 102 has the byte 0xFF" in reason for reason in bad.values()] == [True]
 
 
-def test_a_damaged_file_says_how_to_leave_its_lines_out() -> None:
-    damaged = "key,value\na,Zoë\nb,Jürgen\nc,".encode() + b"\xff\n"
-    with pytest.raises(BadRequest, match="add this option to leave them out\n  --encoding utf-8"):
-        read(damaged, form="csv")
+@pytest.mark.parametrize(
+    ("saved", "named"),
+    [("utf-8-sig", "utf-8"), ("utf-16", "utf-16-le"), ("utf-16-be", "UTF-16"), ("cp850", "cp850")],
+)
+def test_a_named_encoding_is_read_with_or_without_its_mark(saved: str, named: str) -> None:
+    content = "1,Ada\n2,Zoë\n".encode(saved)
+    assert read(content, "id", columns="id,name", encoding=named) == (PEOPLE, {})
 
 
 def test_an_unknown_encoding_is_refused() -> None:
@@ -432,18 +482,6 @@ def test_the_answer_of_a_web_service_has_its_rows_in_a_list(form: str) -> None:
         assert "the next one is 'https://example.com/?page=2'" in notes[1]
 
 
-def test_a_degree_sign_shows_the_code_page() -> None:
-    with pytest.raises(BadRequest, match="windows-1252") as caught:
-        read(b"id,temperature\nroom1,21 \xb0C\n", "id", form="csv")
-    assert "°C" in str(caught.value)
-
-
-def test_signs_do_not_hide_the_usual_code_page() -> None:
-    with pytest.raises(BadRequest) as caught:
-        read("id,name\nx1,Acme®\nx2,Zoë 21°, ±2 £\n".encode("windows-1252"), "id", form="csv")
-    assert "--encoding windows-1252  Acme®, Zoë, 21°, ±2" in str(caught.value)
-
-
 def test_a_dump_of_etcd_is_stored_as_the_keys_and_values_that_it_had() -> None:
     def pair(key: str, **value: str) -> dict[str, Any]:
         return {"key": key, "create_revision": 12, "mod_revision": 12, "version": 1, **value}
@@ -519,6 +557,7 @@ SHELL_TABLES = {
     "mysql": "+--+----+\n| id | name |\n+--+----+\n| 1 | Ada |\n| 2 | Zoë |\n+--+----+\n",
     "psql in German": " id | name \n----+------\n 1  | Ada\n 2  | Zoë\n(2 Zeilen)\n\n",
     "narrow markdown": "| id | name |\n|-:|:--|\n| 1 | Ada |\n| 2 | Zoë |\n",
+    "code fence": "```csv\nid,name\n1,Ada\n2,Zoë\n```\n",
     "markdown": "| id | name |\n| --- | --- |\n| 1 | Ada |\n| 2 | Zoë |\n",
 }
 
@@ -548,7 +587,7 @@ def test_a_row_that_only_mysql_would_write_is_read_and_mentioned():
 def test_the_format_mysql_reads_all_escapes():
     text = 'a,"C:\\\\new"\nb,"\\"two\\\nlines\\""\nc,\\N\nd,"\\0\\t"\ne,one\\,cell\n'
     assert read(text, form="mysql", columns="key,value") == (
-        {"a": "C:\\new", "b": '"two\nlines"', "c": "", "d": "\0\t", "e": "one,cell"},
+        {"a": "C:\\new", "b": '"two\nlines"', "c": None, "d": "\0\t", "e": "one,cell"},
         {},
     )
     _, bad = read(text, form="csv", columns="key,value")

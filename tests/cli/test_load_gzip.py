@@ -79,7 +79,7 @@ def test_the_limit_of_a_row_applies_to_the_decompressed_text(rows_of, monkeypatc
 
 
 def test_the_encoding_of_the_decompressed_text_is_checked(rows_of):
-    with pytest.raises(BadRequest, match="--encoding windows-1252  Zoë"):
+    with pytest.raises(BadRequest, match="line 2 has the byte 0xEB; nothing was stored"):
         rows_of("a.csv.gz", gzip.compress("key,value\na,Zoë\n".encode("windows-1252")))
 
 

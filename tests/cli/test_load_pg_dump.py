@@ -104,7 +104,7 @@ def test_all_partitions_that_are_copied_into_the_table_are_read():
 
 def test_columns_can_be_renamed_and_no_row_is_a_header():
     dump = copy("settings (k, v)", "key\tvalue", "a\t\\N", "b\t\\\\.\\n")
-    found = read(dump, table="settings", columns="key,value", keep_null=True)
+    found = read(dump, table="settings", columns="key,value")
     assert found == ({"key": "value", "a": None, "b": "\\.\n"}, {})
 
 
@@ -146,7 +146,8 @@ def encoded_dump(declared, codec, key):
         ("KOI8R", "koi8-r", "Зоя", None),
         ("BIG5", "cp950", "碁恒裏", None),
         ("SJIS", "cp932", "表①", None),  # the second byte is a backslash
-        ("LATIN1", "utf-8", "Zoë", None),  # converted after the dump
+        ("LATIN1", "latin-1", "Ã©", None),  # also valid as UTF-8
+        ("LATIN1", "utf-16", "Zoë", None),  # redirected by PowerShell
         ("LATIN1", "cp1251", "Зоя", "cp1251"),
     ],
 )
@@ -154,6 +155,7 @@ def test_client_encoding_is_used_instead_of_asking(declared, codec, key, option,
     path = tmp_path / "shop.sql"
     path.write_bytes(encoded_dump(declared, codec, key))
     assert keys_in(path, [], table="t", encoding=option) == [key.encode()]
+    assert [*read(path.read_bytes(), "id", table="t", encoding=option)[0]] == [key]
 
 
 @pytest.mark.parametrize("declared", ["SQL_ASCII", "UTF8"])

@@ -32,11 +32,9 @@ def test_an_export_gives_the_values_of_the_table(line_end, encoding):
     def saved(name):
         return (EXPORTS / name).read_text("utf-8").replace("\n", line_end).encode(encoding)
 
-    assert rows(saved("default.txt"), keep_null=True) == (TABLE, {})
-    assert rows(saved("commas.txt"), keep_null=True, delimiter=",") == (TABLE, {})
-    notes = []
-    assert read(saved("header.txt"), form="postgres", notes=notes) == (TABLE | {"k06": ""}, {})
-    assert notes == ["line 8 has NULL, which becomes an empty string unless you add --keep-null"]
+    assert rows(saved("default.txt")) == (TABLE, {})
+    assert rows(saved("commas.txt"), delimiter=",") == (TABLE, {})
+    assert read(saved("header.txt"), form="postgres") == (TABLE, {})
 
 
 @pytest.mark.parametrize(
@@ -61,6 +59,7 @@ def test_escapes_that_copy_does_not_write_are_read_as_copy_from_reads_them(cell,
         ("b\tx\\", 2, "ends after a backslash"),
         ("\\.\nb\t2\nc\t3\n", 3, "the rest of the file is left out"),
         ("b\t1\t2\n", 2, "no column"),
+        ("b\n", 2, "has 1 cell"),
     ],
 )
 def test_a_bad_row_is_reported(rest, line, reason):

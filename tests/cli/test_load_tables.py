@@ -54,7 +54,7 @@ def test_comments_are_skipped_only_with_the_option():
 
 
 def test_any_number_of_comments_may_precede_the_header():
-    text = '# a, "b\n# a, b, c\n' * 60 + "id,name\n1,Ada\n2,Zoë\n3\n"
+    text = '# a, "b\n# a, b, c\n' * 60 + "id,name\n1,Ada\n2,Zoë\n3,a,b\n"
     with pytest.raises(BadRequest, match="--comment '#'"):
         read(text, "id", form="csv")
     good, bad = read(text, "id", comment="#")
@@ -118,7 +118,7 @@ def test_the_last_comment_above_the_rows_can_be_the_header(top, delimiter):
 
 def test_all_rows_below_a_header_in_a_comment_keep_their_content_and_line_numbers():
     rows = "".join(f"{number},x\n" for number in range(100))
-    good, bad = read(f'# key,value\na,"1\n\n# 2"\nshort\n{rows}short\n', comment="#")
+    good, bad = read(f'# key,value\na,"1\n\n# 2"\nx,y,z\n{rows}x,y,z\n', comment="#")
     assert good == {"a": "1\n\n# 2"} | dict.fromkeys(map(str, range(100)), "x")
     assert [*bad] == [5, 106]
 

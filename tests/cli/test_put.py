@@ -1,4 +1,4 @@
-"""`kvstore put` on a key that has a value: the warning of a new type, and `--ttl keep`."""
+"""`kvstore put` on a key that has a value: its type and content type, and `--ttl keep`."""
 
 import time
 from datetime import UTC, datetime
@@ -29,11 +29,18 @@ def put(*words, stdin=b""):
     return done.stderr
 
 
-def test_a_dict_that_is_piped_back_gets_a_warning(db):
+def refusal(*words, stdin=b""):
+    done = command_here("put", "--timeout", "600", *words, stdin=stdin)
+    assert done.returncode == 2, done.stderr
+    return done.stderr
+
+
+def test_a_dict_that_is_piped_back_needs_json(db):
     db.put("k", {"name": "Bob"}, ttl=600)
-    warning = put("k", stdin=b'{"name": "Robert"}')
-    assert "'k' held a dict, and now holds bytes. Add --json" in warning
-    assert db.get("k") == b'{"name": "Robert"}'
+    said = refusal("k", stdin=b'{"name": "Robert"}')
+    assert "'k' holds a dict, and this would store bytes; nothing was written" in said
+    assert "To keep the type, add --json" in said
+    assert db.get("k") == {"name": "Bob"}
 
 
 def test_each_type_is_named(db):
@@ -49,26 +56,48 @@ def test_each_type_is_named(db):
     for name, values in samples.items():
         for value in values:
             db.put("k", value)
-            assert f"held {name}, and now holds text." in put("k", "false")
-    assert "held text, and now holds bytes." in put("k", stdin=b"false")
+            assert f"holds {name}, and this would store text" in refusal("k", "false")
 
 
-def test_the_same_type_a_stated_type_and_a_new_key_get_no_warning(db):
+def test_the_same_type_a_stated_type_and_a_new_key_are_stored(db):
     db.put("key", 1)
-    assert put("k", "a" * 2 * HEAD_BYTES_MAX) == ""  # only a longer key exists
-    assert put("k", "b") == ""
-    assert put("k", "1", "--json") == ""
-    assert put("k", "1", "--text") == ""
-    assert put("k", "1", "--content-type", "text/plain", "--ttl", "60") == ""
-    assert put("k", stdin=b"2") == ""
+    put("k", "a" * 2 * HEAD_BYTES_MAX)  # only a longer key exists
+    for words, value in [
+        (["b"], "b"),
+        (["1", "--json"], 1),
+        (["1", "--text"], "1"),
+        (["1", "--content-type", ""], b"1"),
+    ]:
+        assert put("k", *words) == ""
+        assert db.get("k") == value
 
 
-def test_a_put_that_fails_gets_no_warning(db):
+def test_text_that_is_piped_back_needs_text(db):
+    db.put("k", "Zoë\n")
+    printed = command_here("get", "k", text=False).stdout
+    assert "To keep the type, add --text" in refusal("k", stdin=printed)
+    put("k", "--text", stdin=printed.replace(b"Z", b"Chl"))
+    assert db.get("k") == "Chloë\n"
+    assert "not UTF-8" in refusal("k", "--text", stdin=b"\xff")
+
+
+def test_bytes_keep_their_content_type(db, tmp_path):
+    (tmp_path / "large").write_bytes(bytes(PART_BYTES + 1))
+    db.put("k", b"<p>Bob</p>", content_type="text/html", ttl=600)
+    assert "add --content-type text/html" in refusal("k", "<p>Rob</p>")
+    for words in ([], [f"@{tmp_path}/large"], ["-"], ['{"$bytes": ""}', "--json"]):
+        put("k", *words, stdin=b"<p>Rob</p>")
+        assert db.get_entry("k").content_type == "text/html"
+    put("k", "--content-type", "", stdin=b"x")
+    assert db.get_entry("k").content_type == ""
+
+
+def test_a_failed_condition_is_a_conflict_whatever_the_type(db):
     version = db.put("k", 1)
-    db.put("k", 2)
-    done = command_here("put", "k", "text", "--if-version", version)
-    assert done.returncode == 5
-    assert "now holds" not in done.stderr
+    newer = db.put("k", 2)
+    assert command_here("put", "k", "text", "--if-version", version).returncode == 5
+    assert command_here("put", "k", "text", "--if-absent").returncode == 5
+    assert "holds a number" in refusal("k", "text", "--if-version", newer)
 
 
 def test_ttl_keep_keeps_the_expiry_of_small_and_large_values(db, tmp_path):
@@ -77,7 +106,8 @@ def test_ttl_keep_keeps_the_expiry_of_small_and_large_values(db, tmp_path):
     put("k", '{"a": 2}', "--json", "--ttl", "keep")
     assert db.get_entry("k").expires_at == expiry
     (tmp_path / "large").write_bytes(bytes(PART_BYTES + 1))
-    assert "held a dict, and now holds bytes" in put("k", f"@{tmp_path}/large", "--ttl", "keep")
+    assert "holds a dict" in refusal("k", f"@{tmp_path}/large", "--ttl", "keep")
+    put("k", f"@{tmp_path}/large", "--ttl", "keep", "--content-type", "")
     assert db.get_entry("k").expires_at == expiry
     put("new", "1", "--ttl", "keep")
     assert db.get_entry("new").expires_at is None
@@ -85,7 +115,7 @@ def test_ttl_keep_keeps_the_expiry_of_small_and_large_values(db, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.virtual_time
-async def test_a_put_waits_little_longer_in_an_outage(tmp_path):
+async def test_a_put_waits_only_one_timeout_in_an_outage(tmp_path):
     async with running_cluster(tmp_path, "") as cluster:
         (site,) = cluster.sites
         await site.stop()

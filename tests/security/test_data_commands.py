@@ -66,7 +66,8 @@ async def test_the_question_names_the_cluster_but_not_the_token(certs, tmp_path)
         assert not any(part in said for part in token.split("."))
 
 
-async def test_a_put_with_read_access_warns_of_a_new_type(certs, tmp_path):
+async def test_a_put_with_read_access_refuses_a_new_type(certs, tmp_path):
     async with shop(certs, tmp_path, read=[b"a:"], write=[b"a:"]) as (_, db, _, run):
         await db.put("a:1", {})
-        assert "held a dict, and now holds text" in (await run("put", "a:1", "text")).stderr
+        assert "holds a dict" in (await run("put", "a:1", "text")).stderr
+        assert await db.get("a:1") == {}

@@ -5,8 +5,9 @@ and the first character of the line end, wherever a value has them. By default t
 so a quote or a carriage return is a character like any other.
 
 With ``ENCLOSED BY '"'``, every text is in quotes and every quote in a text has a backslash. Such a
-file is CSV with escapes, which `kvstore.cli.files.tables` reads. Rows without a quote mean the same
-in both forms, so the form is decided at the first quote, from the rows that follow it.
+file is CSV with escapes, which `kvstore.cli.files.tables` reads. The two forms differ only where a
+cell begins with a quote. There, a row that only one form can have decides; without such a row, the
+user is asked. Rows are never counted against each other.
 """
 
 from __future__ import annotations
@@ -16,7 +17,13 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.cli.files.rows import fits
-from kvstore.cli.files.source import ROW_BYTES_MAX, check_text, look_ahead
+from kvstore.cli.files.source import (
+    LOOK_AHEAD_LINES,
+    ROW_BYTES_MAX,
+    Unreadable,
+    check_length,
+    look_ahead,
+)
 from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -27,9 +34,7 @@ if TYPE_CHECKING:
 NULL: Final = "\ud800"
 """The placeholder for MySQL's ``\\N`` (NULL). Decoded text never has this lone surrogate."""
 
-SAMPLE_LINES: Final = 1_000
-"""Number of lines sampled to detect an export's delimiter, line ending and quoting."""
-
+_BARE_LF: Final = re.compile(r"(?<!\r)\n")
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPED: Final = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "N": NULL}
 """What these characters mean after a backslash; any other means itself."""
@@ -41,6 +46,13 @@ _NEVER_ENCLOSED: Final = re.compile(rf"-?[0-9.]*(?:e[-+]?[0-9]+)?|\\N|{NULL}|NUL
 def with_csv_escapes(line: str) -> str:
     """Rewrite the backslash escapes in a line of a MySQL export, so that `csv` can decode them."""
     return _ESCAPE.sub(lambda escape: "\\" + _ESCAPED.get(escape[1], escape[1]), line)
+
+
+def with_null_escapes(row: str, delimiter: str) -> str:
+    r"""Write ``\N`` for each bare word NULL, which is not a text if texts are enclosed."""
+    mark = re.escape(delimiter)
+    cells = rf"{_QUOTED}|\\.|(?<![^{mark}])(NULL)(?![^{mark}\r\n])"
+    return re.sub(cells, lambda cell: "\\N" if cell[1] else cell[0], row, flags=re.DOTALL)
 
 
 class Record(NamedTuple):
@@ -94,67 +106,72 @@ class Export:
         self._cell = re.compile(rf"((?:[^\\{mark}]++|\\.?)*+){mark}?", re.DOTALL)
         cell = f"(?:{_QUOTED}|{_NEVER_ENCLOSED.pattern})"
         self._enclosed_row = re.compile(rf"{cell}(?:{mark}{cell}){{{len(names) - 1}}}", re.DOTALL)
-        self._enclosed_cell = re.compile(
-            rf'(?:^|(?<={mark}))".*?"(?={mark}|\r?$)', re.DOTALL | re.MULTILINE
-        )
+        self._opening_quote = re.compile(rf'(?:^|{mark})"')
 
-    def fitness(self, sample: list[Line]) -> tuple[int, int]:
-        """Score how well this parser's delimiter fits sample lines of a MySQL export.
+    def fitting_lines(self, top: list[Line]) -> set[int]:
+        """Return the line numbers of the rows that have one cell per column, in either form."""
+        return self._lines_where(self._fits_any_form, top)
 
-        Return two counts, to be compared in this order; higher is better. The first counts the rows
-        that split into one cell per column. The second counts those of them that have quotes around
-        every text cell.
-        """
-        texts = [record.text for record in _records(sample, self.line_end(sample))]
-        return sum(map(self._fits_any_form, texts)), sum(map(self._is_enclosed_row, texts))
+    def enclosed_lines(self, top: list[Line]) -> set[int]:
+        """Return the line numbers of the rows that fit, and have quotes around every text."""
+        return self._lines_where(self._is_enclosed_row, top)
 
-    def line_end(self, sample: list[Line]) -> str:
-        """Detect from sample lines whether the rows of a MySQL export end with LF, CRLF or CR.
+    def _lines_where(self, test: Callable[[str], bool], top: list[Line]) -> set[int]:
+        records = _records(top, self.line_end(top))
+        return {number for record in records if test(record.text) for number, _ in record.lines}
+
+    def line_end(self, top: list[Line]) -> str:
+        """Return LF, CRLF or CR: the end of the rows in ``top``, the first lines of an export.
 
         A CR before an LF does not prove CRLF, because the CR may be the last character of a value.
+        So it is CRLF only if every other LF lies inside a row that fits.
         """
-        texts = [text for _, text in sample if text]
+        texts = [text for _, text in top if text]
         if texts and not any(text.endswith("\n") for text in texts):
             return "\r"
-        windows = list(_records(sample, "\r\n"))
-        if not any(record.is_complete for record in windows):
+        records = list(_records(top, "\r\n"))
+        if not any(record.is_complete for record in records):
             return "\n"
-        fitting = [self._fits_any_form(record.text) for record in windows]
-        if not windows[-1].is_complete and windows[-1].text.endswith("\n"):
-            is_cut_in_value = len(sample) == SAMPLE_LINES and len(windows) > len(windows[-1].lines)
+        if not records[-1].is_complete and records[-1].text.endswith("\n"):
+            is_cut_in_value = len(top) == LOOK_AHEAD_LINES and len(records) > len(records[-1].lines)
             if not is_cut_in_value:
                 return "\n"
-            fitting[-1] = True
-        unix = sum(self._fits_any_form(record.text) for record in _records(sample, "\n"))
-        return "\r\n" if all(fitting) or sum(fitting) >= unix else "\n"
+            records.pop()
+        with_lf = (record.text for record in records if _BARE_LF.search(record.text.lstrip("\n")))
+        return "\r\n" if all(map(self._fits_any_form, with_lf)) else "\n"
 
     def unenclosed_rows(
         self, lines: Iterator[Line], note: Callable[[str], None], *, is_certain: bool, line_end: str
     ) -> Generator[tuple[int, list[str] | str], None, Iterator[Line]]:
-        """Parse a MySQL export for as long as its cells appear to be unquoted (no ``ENCLOSED BY``).
+        """Parse a MySQL export, unless it turns out to have quotes around its texts.
 
-        For each row, yield its first line number with either its cells or an error message. If the
-        export turns out to quote its text cells, stop at the first row that contains a quote.
+        For each row, yield its first line number with either its cells or an error message.
 
         Args:
             lines: The lines below the header.
-            note: Called with a message for the user if the format had to be guessed.
-            is_certain: Whether the user has said that no cells are quoted.
+            note: Called with a remark about a carriage return that is kept.
+            is_certain: Whether the user has said that no cells are enclosed.
             line_end: The row terminator, or an empty string to detect it.
 
         Returns:
-            The remaining lines, which the caller must parse as quoted. Empty if all were parsed.
+            The remaining lines, which the caller must parse as enclosed. Empty if all were parsed.
+
+        Raises:
+            Unreadable: The rows do not show whether their quotes enclose the texts.
         """
-        sample, lines = look_ahead(lines, SAMPLE_LINES)
-        line_end = line_end or self.line_end(sample)
+        top, lines = look_ahead(lines, LOOK_AHEAD_LINES)
+        line_end = line_end or self.line_end(top)
+        has_quote = any(self._opening_quote.search(text or "") for _, text in top)
         has_text = False
         is_noted = False
         records = _records(lines, line_end)
         while (record := next(records, None)) is not None:
-            if not is_certain and '"' in record.text:
-                sample, lines = look_ahead(chain(record.lines, lines), SAMPLE_LINES)
-                if self._encloses(sample, line_end, note, has_text=has_text):
+            if not is_certain and (has_quote or self._opening_quote.search(record.text)):
+                top, lines = look_ahead(chain(record.lines, lines), LOOK_AHEAD_LINES)
+                if any(self._needs_enclosure(each, line_end) for each in _records(top, line_end)):
                     return lines
+                if not has_text and not self._rules_out_enclosure(top, line_end):
+                    return self._fully_enclosed(top, lines, line_end)
                 is_certain = True
                 records = _records(lines, line_end)
                 continue
@@ -165,49 +182,61 @@ class Export:
             yield record.lines[0][0], self._cells(record)
         return iter(())
 
-    def _encloses(
-        self, lines: list[Line], line_end: str, note: Callable[[str], None], *, has_text: bool
-    ) -> bool:
-        """Guess whether a MySQL export puts quotes around its text cells (``ENCLOSED BY``).
-
-        Args:
-            lines: A sample of the file. It begins with the first row that contains a quote.
-            line_end: The row terminator.
-            note: Called with a message for the user if the guess is uncertain.
-            has_text: Whether a row before the sample had an unquoted cell other than a number or
-                NULL. That is evidence against ``ENCLOSED BY``.
-        """
-        number = lines[0][0]
-        sample = list(_records(lines, line_end))
-        quoted = [record for record in sample if '"' in record.text]
-        if any(self._needs_enclosure(record, line_end) for record in quoted):
-            return True
-        enclosed = [record.text for record in quoted if self._is_enclosed_row(record.text)]
-        if 2 * sum(text.startswith('"') for text in enclosed) > len(sample) and not has_text:
-            return True
-        text = "\n".join(record.text for record in sample)
-        outside_quotes, pairs = self._enclosed_cell.subn("", text)
-        has_text = has_text or any(map(self._has_text, re.split(r"(?<!\\)\n", outside_quotes)))
-        # With ESCAPED BY '', which is usual for CSV, a line break within quotes has no backslash.
-        is_csv = self._delimiter != "\t" and '"' not in outside_quotes
-        if not has_text and (is_csv or 2 * len(enclosed) > len(quoted)):
-            note(
-                f"every text value from line {number} on is in quotes, which are removed; if the "
-                "file was exported without ENCLOSED BY, add --not-enclosed"
-            )
-            return True
-        if pairs:
-            note(
-                f"the quotes from line {number} on are kept as part of the values; if the file "
-                "was exported with ENCLOSED BY, add --enclosed"
-            )
+    def _rules_out_enclosure(self, top: list[Line], line_end: str) -> bool:
+        """Return whether a whole row has a text that no pair of quotes encloses."""
+        records = list(_records(top, line_end))
+        text = "".join(f"{record.text}\n" for record in records)
+        position = 0
+        enclosed_until = 0
+        for record in records:
+            # With ESCAPED BY '', a line end in quotes has no backslash, so a row spans records.
+            row = self._enclosed_row.match(text, position) if position >= enclosed_until else None
+            if row is not None and text[row.end()] == "\n":
+                enclosed_until = row.end() + 1
+            if position >= enclosed_until and (
+                self._has_text(record.text)
+                or (record.is_complete and self._has_stray_quote(record))
+            ):
+                return True
+            position += len(record.text) + 1
         return False
+
+    def _has_stray_quote(self, record: Record) -> bool:
+        cells = self._split(record.text)
+        return fits(cells, self._names) and any(
+            cell.startswith('"') and not re.fullmatch(_QUOTED, cell, re.DOTALL) for cell in cells
+        )
+
+    def _fully_enclosed(
+        self, top: list[Line], lines: Iterator[Line], line_end: str
+    ) -> Iterator[Line]:
+        """Yield the lines of an export that fits both forms, provided that its rows are all quoted.
+
+        That is what ``ENCLOSED BY`` writes without ``OPTIONALLY``. Quotes around only some columns,
+        as in ``1,"dark"``, may as well be part of the values.
+        """
+        for record in _records(top, line_end):
+            self._check_quoted(record)
+        for record in _records(lines, line_end):
+            self._check_quoted(record)
+            yield from record.lines
+
+    def _check_quoted(self, record: Record) -> None:
+        is_row = self._fits(record.text) and self._split(record.text) != self._names
+        if is_row and (not record.text.startswith('"') or self._has_text(record.text)):
+            raise Unreadable(
+                f"line {record.lines[0][0]}: cannot tell whether the quotes of this export are part"
+                " of its values. Add --enclosed if it was written with ENCLOSED BY, or else "
+                "--not-enclosed"
+            )
 
     def _needs_enclosure(self, record: Record, line_end: str) -> bool:
         """Return whether a row shows that a MySQL export quotes its cells (``ENCLOSED BY``).
 
         False means that this row is not enough to decide.
         """
+        if '"' not in record.text:
+            return False
         # Without ENCLOSED BY, MySQL does not escape quotes, and it does escape line ends in values.
         if '"' in _ESCAPE.findall(record.text) or line_end[0] in _ESCAPE.sub("", record.text):
             return True
@@ -251,7 +280,7 @@ class Export:
     def _cells(self, record: Record) -> list[str] | str:
         try:
             for _, line in record.lines:
-                check_text(line)
+                check_length(line)
         except BadRequest as error:
             return str(error)
         if len(record.text) >= ROW_BYTES_MAX - 1:
