@@ -8,8 +8,15 @@ export function showEvents(state) {
   showMoves(state.moves);
   const items = state.events.map((event) => element("li", { "data-key": `${event.at_ms} ${event.node}` },
     element("time", { datetime: new Date(event.at_ms).toISOString() }, clock(event.at_ms)),
-    element("span", { class: event.level }, event.until_ms ? `${event.text} for ${duration((event.until_ms - event.at_ms) / 1000)}` : event.text)));
+    element("span", { class: event.level }, textOf(event, state))));
   show($("events"), items.length ? items : element("li", { class: "quiet" }, "No node has failed, joined or left in this time."));
+}
+
+// A failure of several nodes lasts until all are back, so its text may name nodes that are alive.
+function textOf(event, { nodes }) {
+  if (event.until_ms) return `${event.text} for ${duration((event.until_ms - event.at_ms) / 1000)}`;
+  const back = nodes.filter((node) => event.state && node.state === "alive" && event.node.split(" ").includes(node.name));
+  return back.length ? `${event.text} (back since then: ${back.map((node) => node.name).join(", ")})` : event.text;
 }
 
 function showMoves(moves) {

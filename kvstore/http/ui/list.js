@@ -39,7 +39,7 @@ export function refreshList({ keys, level, complete }) {
   if (!listing) return;
   if (complete) listing.readIn = null; // the node was out of reach, or the token is another one
   const hasFailed = listing.isIncomplete || (listing.error && !listing.error.isOfMore);
-  const isOutdated = listing.pages === 1 && listing.readIn !== clusterState;
+  const isOutdated = listing.pages === 1 && !listing.error && listing.readIn !== clusterState;
   if ((hasFailed || isOutdated) && !listing.reading && Date.now() >= listing.pausesUntil) readPage(listing, null);
 }
 

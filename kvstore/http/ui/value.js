@@ -128,8 +128,7 @@ export function createValue(key, on) {
   const value = { get key() { return name.value; }, version: null };
   const open = { value, on, content: element("div"), expiry: expiryFields() };
   const { number, unit } = open.expiry;
-  number.placeholder = "never";
-  const expires = element("dl", {}, fact("Expires", element("span", {}, "in ", number, unit)));
+  const expires = element("dl", {}, fact("Expires", element("span", {}, "in ", number, unit, element("span", { class: "quiet" }, "optional"))));
   open.view = newView(null, [element("h3", {}, "New key"), name, expires, actions(...upload(open, "Upload a file"))], open.content);
 
   const kind = element("select", { "aria-label": "Store as" }, ["text", "JSON"].map((one) => element("option", {}, one)));

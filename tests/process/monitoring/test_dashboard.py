@@ -241,13 +241,15 @@ def test_load_and_sizes_are_shown_as_bars_on_request(page: Page, local: Up) -> N
     expect(page.locator("#usage img")).to_have_count(0)
 
 
-def test_advice_is_shown_under_a_healthy_headline(page: Page, local: Up) -> None:
+def test_advice_and_events_are_shown_under_a_healthy_headline(page: Page, local: Up) -> None:
     expect(page.locator("#verdict")).to_contain_text("Healthy")
     expect(page.locator("#recommendations")).to_be_hidden()
     with urllib.request.urlopen(f"{local.page}v1/cluster/live", timeout=60) as stream:
         lines = (line.removeprefix(b"data:") for line in stream if line.startswith(b"data:"))
         update = next(one for one in map(json.loads, lines) if one["level"] == "good")
     update["advice"].append({"cause": "A token expires", "remedy": "run `kvstore tokens list`"})
+    outage = {"at_ms": 0, "level": "problem", "node": "n2 n9", "state": "dead"}
+    update["events"] = [outage | {"text": "n2 and n9 are dead"}]
     event = f"data: {json.dumps(update)}\n\n"
     page.add_init_script(
         f"""const original = fetch;
@@ -259,6 +261,7 @@ def test_advice_is_shown_under_a_healthy_headline(page: Page, local: Up) -> None
     page.reload()
     expect(page.locator("#recommendations")).to_contain_text("Advice: A token expires")
     expect(page.get_by_role("button", name="Copy kvstore tokens list")).to_be_visible()
+    expect(page.locator("#events")).to_contain_text("are dead (back since then: n2)")
     expect(page.locator("#verdict")).to_contain_text("Healthy")
 
 
