@@ -143,7 +143,8 @@ class FakeNode(DictStore):
         return "n1"
 
     dialler = Dialler()
-    history = History(SystemClock(), lambda: None, dict, list)
+    clock = SystemClock()
+    history = History(clock, lambda: None, dict, list)
 
     @property
     def topology(self) -> Topology:
