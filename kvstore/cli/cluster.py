@@ -378,7 +378,9 @@ def _repeat(show: Callable[[], None]) -> None:
         from rich.live import Live
         from rich.text import Text
 
-        with Live(auto_refresh=False, screen=True) as live:
+        from kvstore.cli.console import TextConsole
+
+        with Live(console=TextConsole(sys.stdout), auto_refresh=False, screen=True) as live:
             while True:
                 live.update(Text(_captured(show), no_wrap=True, overflow="crop"), refresh=True)
                 time.sleep(WATCH_INTERVAL_S)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self
 
-from rich.markup import escape
 from rich.progress import (
     BarColumn,
     Progress,
@@ -17,6 +17,7 @@ from rich.progress import (
 )
 from rich.text import Text
 
+from kvstore.cli.console import showing
 from kvstore.common.units import counted
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ class Bar:
         self._console = console
         self._what = what
         self._progress = Progress(
-            TextColumn("{task.description}"),
+            TextColumn("{task.description}", markup=False),
             BarColumn(),
             TaskProgressColumn(),
             _RateColumn(),
@@ -56,23 +57,23 @@ class Bar:
             disable=not console.is_terminal,
         )
         self._task = self._progress.add_task(what, total=total, count=0, unit=unit)
+        self._display = ExitStack()
         self._begun = time.monotonic()
         self._unit = unit
         self.count = 0
 
     def __enter__(self) -> Self:
-        self._progress.start()
+        self._display.enter_context(showing(self._progress))
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        self._progress.stop()
+        self._display.close()
         if kind is None:
             seconds = time.monotonic() - self._begun
             rate = self.count / seconds if seconds else 0.0
             self._console.print(
                 f"{self._what}: {counted(self.count, self._unit)} in {seconds:.1f} s "
                 f"({counted(round(rate), self._unit)}/s)",
-                markup=False,
             )
 
     def advance(self, count: int, done: float) -> None:
@@ -85,4 +86,4 @@ class Bar:
 
     def show(self, detail: str) -> None:
         """Show extra text after the label, for long-running work."""
-        self._progress.update(self._task, description=escape(self._what + detail))
+        self._progress.update(self._task, description=self._what + detail)

@@ -33,7 +33,7 @@ def key_argument(text: str) -> str | bytes:
 
 
 def write_line(line: bytes) -> None:
-    """Write a line to stdout as bytes, because the terminal's encoding may lack a character."""
+    """Write a line to stdout as bytes, which a pipe gets whatever the locale."""
     sys.stdout.buffer.write(line + b"\n")
 
 

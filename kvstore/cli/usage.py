@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections import deque
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 import click
-from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from kvstore.cli.console import TextConsole
 from kvstore.cli.help_layout import Command
 from kvstore.cli.local.keyboard import Keyboard, can_press_keys
 from kvstore.cli.output import (
@@ -148,7 +149,7 @@ async def _show_live(
     rounds: AsyncIterator[tuple[Round, Owners]], prefix: bytes, sort: str, limit: int
 ) -> None:
     """Show the load of the last seconds, until the user interrupts."""
-    console = Console()
+    console = TextConsole(sys.stdout)
     recent: deque[tuple[Round, Owners]] = deque(maxlen=ROUNDS_DEFAULT)
     with Live(Text("Sampling ..."), console=console, auto_refresh=False) as live:
         async for samples in rounds:

@@ -10,6 +10,8 @@ import logging
 import sys
 from typing import Any, Final
 
+from kvstore.common.terminal import escaped, unguarded
+
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO}
 """Levels that are usually disabled. A call at a disabled level does not import structlog."""
 
@@ -56,6 +58,10 @@ def get_logger(name: str) -> Any:
     return _LazyLogger(name)
 
 
+def _escape_texts(_logger: object, _method: str, line: dict[str, Any]) -> dict[str, Any]:
+    return {name: escaped(item) if isinstance(item, str) else item for name, item in line.items()}
+
+
 def configure_logging(level: str = "info", form: str = "auto", node: str = "") -> None:
     """Send this process's log to stderr.
 
@@ -77,19 +83,19 @@ def configure_logging(level: str = "info", form: str = "auto", node: str = "") -
     if node:
         shared.append(lambda _logger, _method, line: {"node": node, **line})
     terminal = sys.stderr.isatty()
-    renderer: Any
+    renderers: list[Any]
     if form == "json" or (form == "auto" and not terminal):
-        renderer = structlog.processors.JSONRenderer()
+        renderers = [structlog.processors.JSONRenderer()]
     else:
-        renderer = structlog.dev.ConsoleRenderer(colors=terminal, pad_event_to=24)
-    handler = logging.StreamHandler(sys.stderr)
+        renderers = [_escape_texts, structlog.dev.ConsoleRenderer(colors=terminal, pad_event_to=24)]
+    handler = logging.StreamHandler(unguarded(sys.stderr))
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=shared,
             processors=[
                 *shared,
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
-                renderer,
+                *renderers,
             ],
         )
     )

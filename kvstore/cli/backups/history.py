@@ -20,6 +20,7 @@ from kvstore.cli.help_layout import Command
 from kvstore.cli.key_options import PrefixOption
 from kvstore.cli.output import ExitStatus, output_option
 from kvstore.cli.text import key_argument, preview, shown, write_line
+from kvstore.common.terminal import unguarded
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
@@ -181,12 +182,12 @@ class _Progress:
         text = f"reading points: {fraction:.0%}"
         if self._is_terminal:
             self._shown = text
-            click.echo(f"{text}\r", err=True, nl=False)
+            click.echo(f"{text}\r", unguarded(sys.stderr), nl=False)
         else:
             click.echo(text, err=True)
 
     def close(self) -> None:
         """Remove the line from the terminal, until the next `show`."""
         if self._shown:
-            click.echo(" " * len(self._shown) + "\r", err=True, nl=False)
+            click.echo(" " * len(self._shown) + "\r", unguarded(sys.stderr), nl=False)
             self._shown = ""

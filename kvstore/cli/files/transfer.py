@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, Self
 
@@ -23,6 +23,7 @@ from rich.progress import (
     TransferSpeedColumn,
 )
 
+from kvstore.cli.console import showing
 from kvstore.cli.files.bulk import SavedPosition, claimed, regular_file, remove_unclaimed
 from kvstore.cli.output import stderr_console
 from kvstore.errors import BadRequest, SetupError
@@ -42,6 +43,7 @@ class TransferBar:
 
     def __init__(self) -> None:
         console = stderr_console()
+        self._display = ExitStack()
         self._progress = Progress(
             TextColumn("{task.description}", markup=False),
             BarColumn(),
@@ -54,11 +56,11 @@ class TransferBar:
         )
 
     def __enter__(self) -> Self:
-        self._progress.start()
+        self._display.enter_context(showing(self._progress))
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._progress.stop()
+        self._display.close()
 
     def begin(self, name: str, size: int, done: int) -> None:
         """Reset the bar for a new file of ``size`` bytes, of which ``done`` are transferred."""

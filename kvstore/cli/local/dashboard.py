@@ -5,6 +5,7 @@ Key presses kill, freeze and restart nodes, and a small steady load shows the ef
 
 from __future__ import annotations
 
+import sys
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,6 +13,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from kvstore.cli.console import TextConsole
 from kvstore.cli.local.keyboard import Keyboard
 
 if TYPE_CHECKING:
@@ -49,7 +51,8 @@ class Dashboard:
         """Show the view until q is pressed or a signal arrives."""
         watcher = threading.Thread(target=self._fetch, name="dashboard", daemon=True)
         watcher.start()
-        with Keyboard() as keyboard, Live(self.picture(), auto_refresh=False) as live:
+        live = Live(self.picture(), console=TextConsole(sys.stdout), auto_refresh=False)
+        with Keyboard() as keyboard, live:
             while not self._stopping.is_set():
                 self.press(keyboard.read(REFRESH_S))
                 live.update(self.picture(), refresh=True)

@@ -312,7 +312,7 @@ def _watch(
                 reported.add(node.name)
                 console.print(f"node {node.name}: {node.state}; its log is {node.log_path}")
                 if node.state != "killed":
-                    console.print(node.log_tail(), markup=False, highlight=False)
+                    console.print(node.log_tail())
     if controls.load is not None:
         console.print(load_line(controls.load))
         if controls.load.last_error:
