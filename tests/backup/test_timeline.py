@@ -271,7 +271,7 @@ def test_the_tables_cannot_control_a_terminal(tmp_path):
     assert run("history", tmp_path, "k").stdout.splitlines() == [
         "POINT    TIME                      BEFORE   GAP  CHANGE   EXPIRES-AT                VALUE",
         "1        1970-01-01T00:00:10.000Z  -        -    existed  1970-01-01T00:01:30.000Z  "
-        r"\x1b[2J\x9b",
+        r"\x1b[2J\x9b\n",
         "2        1970-01-01T00:00:20.000Z  1        gap  deleted  -                         -",
     ]
     assert run("history", tmp_path, "--prefix", "k").stdout.splitlines() == [

@@ -8,6 +8,7 @@ import pytest
 import kvstore
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.records import HEAD_BYTES_MAX
+from kvstore.storage.engine import Table
 from tests.support.cluster_harness import running_cluster
 from tests.support.cluster_processes import command_here
 from tests.support.virtual_time import to_virtual_thread
@@ -124,3 +125,22 @@ async def test_a_put_waits_only_one_timeout_in_an_outage(tmp_path):
         done = await to_virtual_thread(command_here, *words)
         assert done.returncode == 3
         assert time.monotonic() - begun < 1.2
+
+
+@pytest.mark.long
+@pytest.mark.virtual_time
+async def test_a_damaged_value_can_be_replaced(tmp_path):
+    async with running_cluster(tmp_path, "") as cluster:
+        (site,) = cluster.sites
+        url = f"kv://{site.address}"
+        async with kvstore.connect_async(url, timeout=60) as store:
+            await store.put("k", 1)
+            engine = site.node.engine
+            rows = dict(engine.scan(Table.RECORDS, b"", b"\xff" * 4, limit=100))
+            (key,) = (key for key in rows if key.endswith(b"k"))
+            batch = engine.batch()
+            batch.put(Table.RECORDS, key, rows[key][:-1] + b"\x02")
+            engine.write(batch)
+            done = await to_virtual_thread(command_here, "put", "k", "text", "--url", url)
+            assert done.returncode == 0, done.stderr
+            assert await store.get("k") == "text"
