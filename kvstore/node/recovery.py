@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kvstore.cluster.replication.retention import MINUTES_DEFAULT
 from kvstore.cluster.replication.slot import SlotRow, decode_row
 from kvstore.cluster.topology.codec import decode_topology, encode_topology
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY, first_voters, founding_record
@@ -44,6 +45,20 @@ def has_founded_alone(engine: Engine) -> bool:
     """Return whether this disk founded its cluster without other founders."""
     founding = stored_founding(engine)
     return founding is not None and len(founding.nodes) == 1
+
+
+def stored_key_log_age_ms(engine: Engine) -> int:
+    """Read the age limit of key logs with which a node last ran on this disk."""
+    row = engine.get(Table.META, keyspace.KEY_LOG_AGE)
+    return MINUTES_DEFAULT * 60_000 if row is None else int.from_bytes(row)
+
+
+def store_key_log_age(engine: Engine, age_ms: int) -> None:
+    """Write the age limit of key logs for `kvstore compact --data-dir`, without an fsync."""
+    if age_ms != stored_key_log_age_ms(engine):
+        batch = engine.batch()
+        batch.put(Table.META, keyspace.KEY_LOG_AGE, age_ms.to_bytes(8))
+        engine.write(batch)
 
 
 def stored_rows(engine: Engine) -> Iterator[tuple[int, SlotRow]]:

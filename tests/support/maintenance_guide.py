@@ -11,17 +11,17 @@ from tests.support.paths import ROOT
 GUIDE = "docs/operate/maintain.md"
 
 
-def definitions(page=GUIDE):
+def definitions():
     """Return the page's imports, functions and constants as source, without its calls."""
-    blocks = BLOCK.finditer((ROOT / page).read_text())
+    blocks = BLOCK.finditer((ROOT / GUIDE).read_text())
     module = ast.parse("".join(block["source"] for block in blocks if block["kind"] == "python"))
     return "\n".join(ast.unparse(node) for node in module.body if _is_definition(node))
 
 
-def functions(db: kvstore.Client, page=GUIDE, **constants):
+def functions(db: kvstore.Client):
     """Return the page's definitions by name, bound to this client."""
-    session = {"db": db, **constants}
-    exec(definitions(page), session)
+    session = {"db": db}
+    exec(definitions(), session)
     return session
 
 

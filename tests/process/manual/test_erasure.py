@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from tests.support.cluster_processes import command_here, running_cluster
-from tests.support.waiting import WAIT_S, wait_for
+from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.long
 
@@ -33,8 +33,7 @@ def found_in(folder):
 
 def test_where_erased_keys_and_values_remain(tmp_path):
     backups = tmp_path / "backups"
-    # Lower limits: with 1,024 slots, a key log keeps 1,024 entries. All keys have one tag.
-    options = ["--slot-count", "1024", "--key-log-minutes", "0", "--durability", "os"]
+    options = ["--slot-count", "16", "--key-log-minutes", "0", "--durability", "os"]
     with (
         running_cluster(tmp_path / "cluster", 1, options) as cluster,
         kvstore.connect(cluster.url, timeout=WAIT_S) as db,
@@ -45,10 +44,6 @@ def test_where_erased_keys_and_values_remain(tmp_path):
             done = command_here(*map(str, words), url=cluster.url)
             assert done.returncode == 0, done.stderr
 
-        def write(count):
-            for number in range(count):  # `put_many` would add only one entry to the key log
-                db.put("{t}other", number)
-
         # A table file's first and last key stay in the MANIFEST until a restart.
         db.put_many({"{t}a": 1, "{t}z": 1})
         people = {f"{{t}}email:{key}": value for key, value in zip(*SECRETS.values(), strict=True)}
@@ -57,18 +52,10 @@ def test_where_erased_keys_and_values_remain(tmp_path):
         db.delete_many(people)
         assert found_in(node.directory) == {"keys", "values"}
 
-        write(700)
         command("compact")
-        assert found_in(node.directory) == {"keys"}
+        assert not found_in(node.directory)
 
         command("backup", backups, "--keep", 2)
         assert found_in(backups) == {"keys", "values"}
         command("backup", backups, "--keep", 2)
         assert not found_in(backups)
-
-        def are_keys_gone():
-            write(600)
-            command("compact")
-            return not found_in(node.directory)
-
-        wait_for(are_keys_gone, "further writes have pushed the keys out of the key log")

@@ -96,8 +96,6 @@ def test_every_example_has_its_effect(production, confirming, fresh, monkeypatch
 
         run_section("Erase a person's data")
         assert not db.get_many(["member:u1", "user-by-city:London:u1"])
-        session["migrate"]("email:", session["hash_entry"])
-        assert [user_id for _, user_id in db.scan("email-hash:")] == ["u2"]
 
         run_section("Give one application a token")
         assert not sections

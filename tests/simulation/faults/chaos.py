@@ -80,6 +80,8 @@ class Chaos:
             world.backups.take(rng.choice(machines))
         elif kind == "renew":
             _renew_ballots(machine)
+        elif kind == "erase":
+            _erase(machine, rng)
         elif kind == "rot" and fault.step:  # only a new primary reads these records
             self.losses += machine.disk.rot(rng, Table.CONTENT)
             _renew_ballots(machine)
@@ -399,6 +401,19 @@ class Chaos:
         paused = [node for _, node in self._world.nodes() if node.topology.paused]
         if paused:
             self.ask(Pace(paused=False, copy_bytes_per_s=0), rng_of(self._world.seed, "resume"))
+
+
+def _erase(machine: Machine, rng: Random) -> None:
+    """Let a node compact, with an age limit that a simulation reaches (R20)."""
+    node, process = machine.node, machine.process
+    if node is None or process is None:
+        return
+
+    async def compact() -> None:
+        node.table.key_logs.retention.age_ms_max = rng.choice((0, 1_000))
+        node.compactions.start()
+
+    process.spawn(compact()).add_done_callback(lambda task: task.result())
 
 
 def _renew_ballots(machine: Machine) -> None:

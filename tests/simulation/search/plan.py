@@ -34,6 +34,7 @@ LATER_FAULTS = (
     ("copies", ("oldcopy",)),
     ("snapshots", ("snapshot",)),
     ("silence", ("deafnode", "deafclient")),
+    ("erasing", ("erase",)),
 )
 """These have generators of their own, so that older seeds stay as they were apart from them."""
 

@@ -29,6 +29,7 @@ def test_a_candidate_does_not_depose_the_sender_of_a_long_difference():
         pytest.param(planted_logs.log_claims_lost_entries, marks=pytest.mark.long),
         planted_logs.begin_not_in_difference,
         planted_logs.begin_not_in_copy,
+        pytest.param(planted_logs.erasure_is_not_replicated, marks=pytest.mark.long),
         pytest.param(planted_logs.begin_survives_rescue, marks=pytest.mark.long),
     ],
 )

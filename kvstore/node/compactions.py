@@ -1,0 +1,104 @@
+"""Carries out `kvstore compact` on a running node: first the erasure, then the files' rewrite.
+
+The erasure removes deleted keys from the key logs (`cluster.scheduling.erasure`). If it fails, the
+files are rewritten nevertheless, because the operator may need the space.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from kvstore.storage.engine import CompactionStatus
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.scheduling.erasure import Erasure
+    from kvstore.node.tasks import Tasks
+    from kvstore.storage.engine import Engine
+    from kvstore.storage.tick_store import TickStore
+    from kvstore.wire.protocol import Hello
+
+POLL_S: Final = 0.05
+
+
+class Compactions:
+    """The compactions that an operator requests, one at a time.
+
+    Args:
+        erasure: Works in the ticks of the replication core.
+        store: Buffers the writes of a tick.
+        engine: Rewrites the files.
+        tasks: The node's background tasks.
+        wake: Starts a tick.
+        name_of: Returns the name of a node.
+    """
+
+    def __init__(
+        self,
+        erasure: Erasure,
+        store: TickStore,
+        engine: Engine,
+        tasks: Tasks,
+        wake: Callable[[], None],
+        name_of: Callable[[NodeId], str],
+    ) -> None:
+        self._erasure = erasure
+        self._store = store
+        self._engine = engine
+        self._tasks = tasks
+        self._wake = wake
+        self._name_of = name_of
+        self._is_erasing = False
+        self._erasure_error = ""
+
+    def note_peer(self, hello: Hello) -> None:
+        """Record from a node's handshake whether it can erase (rule 20 of `protocol.md`)."""
+        if hello.release is None:  # 0.12, perhaps after a downgrade
+            self._erasure.capable.discard(hello.node)
+        else:
+            self._erasure.capable.add(hello.node)
+
+    def start(self) -> None:
+        """Start a compaction, unless one is running."""
+        if self.status().state != "running":
+            self._is_erasing = True
+            self._tasks.start(self._compact(), "compaction")
+
+    def status(self) -> CompactionStatus:
+        """Return the progress of the last compaction."""
+        if self._is_erasing:
+            return CompactionStatus("running")
+        return replace(self._engine.compaction_status(), erasure_error=self._erasure_error)
+
+    async def _compact(self) -> None:
+        try:
+            self._erasure_error = await self.erase()
+            self._engine.compact()
+        finally:
+            self._is_erasing = False
+
+    async def erase(self) -> str:
+        """Remove the old deletes from this node's key logs. Return why some remain, or ""."""
+        erasure = self._erasure
+        self._wake()  # sets the core's time
+        erasure.start()
+        while erasure.is_running:  # noqa: ASYNC110 - the core has no events
+            await asyncio.sleep(POLL_S)
+        self._store.flush()
+        if erasure.blocked_by:
+            names = ", ".join(sorted(map(self._name_of, erasure.blocked_by)))
+            return (
+                f"all nodes must run release 0.13 or later; upgrade or start {names}, and run the"
+                " command again"
+            )
+        if erasure.failed_slots:
+            return (
+                f"{erasure.failed_slots} of its slots take no writes or are damaged; run the"
+                " command again when `kvstore status` shows no problems"
+            )
+        return ""
