@@ -8,6 +8,9 @@ from kvstore.cluster.replication import key_log
 from kvstore.cluster.replication.key_log import LogEntry
 from kvstore.cluster.replication.messages import Erase
 from kvstore.cluster.scheduling.erasure import RESEND_MS, STALLED_MS, is_old_delete
+from kvstore.node.snapshot_changes import KeptLogs, Marks
+from kvstore.storage.engine import Table
+from kvstore.wire.protocol import ListChanges, LogRange, MarkSnapshot
 from tests.cluster.test_long_logs import assert_equal, write
 from tests.cluster.test_watches import STARTED, TOO_OLD, Watcher
 from tests.support.core_harness import MEMBERS, SLOT, Cluster
@@ -173,6 +176,17 @@ def test_r43_only_a_watcher_that_has_missed_the_erased_delete_is_too_old(c):
     newest = c.slot(1).sequence
     assert Watcher(c, 1, DELETED_AT).take_events()[-1] == (STARTED, newest)
     assert Watcher(c, 1, DELETED_AT - 1).take_events() == [(TOO_OLD, newest)]
+
+
+def test_r35_a_continuous_backup_that_has_the_erased_delete_goes_on(c):
+    marked, prefixes, marks = c.version(1), {SLOT: c.slot(1).prefix}, Marks()
+    marks.add(MarkSnapshot(1, backup=1, mark="point", previous=""), prefixes, now=0)
+    erase(c, 1)
+    c.put(1, b"new", 1)
+    c.settle()
+    logs = KeptLogs(c.nodes[1].engine.cursor(Table.LOG), prefixes, {SLOT: c.version(1)})
+    request = ListChanges(2, "point", [LogRange(SLOT, marked, above=DELETED_AT)])
+    assert logs.list_changes(request, marks).slots[SLOT].exists == {b"new": True}
 
 
 def test_r5_no_retry_happens_twice_after_an_erasure(c):
