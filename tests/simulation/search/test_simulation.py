@@ -39,7 +39,7 @@ pytestmark = pytest.mark.timeout(1800)
 FOUND: list[int] = [20_072, 100_168]
 """Seeds that once found a bug, with their plans of that time."""
 
-PLANTED_SEEDS_MAX = 20
+PLANTED_SEEDS_MAX = 100
 
 
 @pytest.fixture(autouse=True)
