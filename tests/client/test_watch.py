@@ -487,3 +487,14 @@ def test_closing_the_client_ends_the_iteration_of_a_thread(tmp_path: Path) -> No
         db.close()
         assert events.result(WAIT_S) == []
         assert watch.poll(1) is None
+
+
+@pytest.mark.long
+def test_a_token_moves_past_the_delete_of_a_key_outside_the_prefix(db: Client) -> None:
+    """Otherwise the erasure of that key would reset a watch that has missed nothing (R20)."""
+    with db.watch("{t}rare") as watch:
+        db.put("{t}other", 1)
+        db.delete("{t}other")
+        with db.watch("{t}rare") as later:
+            newest = later.token
+        wait_for(lambda: nothing_more(watch) and watch.token == newest, "the token has moved")
