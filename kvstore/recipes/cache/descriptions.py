@@ -26,6 +26,7 @@ from uuid import UUID, uuid4
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
+from kvstore.values.typed.arrays import array_form, array_refusal, is_ndarray
 from kvstore.values.typed.classes import is_pydantic
 
 _PLAIN: Final = frozenset({type(None), bool, float, str, bytes})
@@ -190,13 +191,22 @@ class CallDescription(Description):
         return super()._parts(value)
 
 
+class _ResultDescription(CallDescription):
+    """Also describes NumPy arrays. In a key they stay opaque: each call would have to hash them."""
+
+    def _parts(self, value: Any) -> list[str]:
+        if is_ndarray(value) and not array_refusal(value):
+            return [self.of(array_form(value))]
+        return super()._parts(value)
+
+
 def is_same(one: object, other: object) -> bool:
     """Return whether two values have the same types and contents, at every depth.
 
     Objects whose state cannot be read are compared with ``==``.
     """
-    first = CallDescription()
-    second = CallDescription()
+    first = _ResultDescription()
+    second = _ResultDescription()
     return first.of(one) == second.of(other) and first.all_opaque == second.all_opaque
 
 

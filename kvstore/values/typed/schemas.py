@@ -3,7 +3,7 @@
 Afterwards would be too late: a hook of the enclosing class may have used or reordered the records.
 Nor can they be created beforehand, because Pydantic runs model validators on instances too. So a
 copy of the core schema gets one more validator around each class and each union. The classes are
-not modified.
+not modified. The copy also converts NumPy arrays, of which Pydantic accepts only instances.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from inspect import signature
 from types import SimpleNamespace
 from typing import Any, Final, Protocol
 
+from kvstore.values.typed.arrays import is_ndarray_type, read_array
 from kvstore.values.typed.classes import aliases_of
 from kvstore.values.typed.comparing import encoded, pack
 from kvstore.values.typed.errors import SNAPSHOT_LOCATION
@@ -76,6 +77,9 @@ class CorrectedSchema:
             return _core().core_schema.no_info_before_validator_function(before, node)
         elif node["type"] == "union":
             return self._union(node, schema, config)
+        elif _is_ndarray(schema):
+            ref = node.pop("ref", None)
+            return _core().core_schema.no_info_before_validator_function(_as_array, node, ref=ref)
         cls = _record_class(schema)
         if cls is None:
             return node
@@ -121,6 +125,21 @@ def _core() -> Any:
 
 def _choices(union: dict[str, Any]) -> list[Any]:
     return [choice[0] if type(choice) is tuple else choice for choice in union["choices"]]
+
+
+def _is_ndarray(node: dict[str, Any]) -> bool:
+    """Return whether a node is a NumPy array, perhaps optional or with validators."""
+    while node["type"] in (*_VALIDATORS, "nullable"):
+        node = node["schema"]
+    return node["type"] == "is-instance" and is_ndarray_type(node["cls"])
+
+
+def _as_array(stored: Any) -> Any:
+    """Convert the stored form of an array. Leave any other form to the class's own validators."""
+    try:
+        return read_array(Any, stored)
+    except ValueError:
+        return stored
 
 
 def _init_arguments(model: Any, stored: dict[str, Any]) -> dict[str, Any]:
