@@ -161,7 +161,7 @@ async def test_a_snapshot_does_not_show_a_part_of_a_commit(http, tag, monkeypatc
     submit = node.submit
     commits = [[op("delete", tag + "a"), op("put", tag + "b", value=5)]]
 
-    async def one_by_one(request, access):
+    async def one_by_one(request, access, *_):
         if type(request.ops[0]) is not Get:
             return await submit(request, access)
         results = []

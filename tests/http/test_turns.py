@@ -65,7 +65,7 @@ class StoppedSlotNode(FakeNode):
     def waits(self, op):
         return not self.serves.is_set() and slot_for(op, self.slot_count) == self.slot
 
-    async def submit(self, request, access=EVERYTHING):
+    async def submit(self, request, access=EVERYTHING, lower_answer_limit=0):
         if any(map(self.waits, request.ops)):
             serving = asyncio.ensure_future(self.serves.wait())
             try:

@@ -150,7 +150,9 @@ class FakeNode(DictStore):
     def topology(self) -> Topology:
         return msgspec.structs.replace(self.operator_.document, slot_count=self.slot_count)
 
-    async def submit(self, request: Request, access: Access = EVERYTHING) -> Response:
+    async def submit(
+        self, request: Request, access: Access = EVERYTHING, lower_answer_limit: int = 0
+    ) -> Response:
         await asyncio.sleep(0)
         gate = Gate(access, request)
         request = gate.admitted
@@ -248,7 +250,9 @@ class SlowNode(FakeNode):
         self.has_request = False
         self.cancelled = False
 
-    async def submit(self, request: Request, access: Access = EVERYTHING) -> Response:
+    async def submit(
+        self, request: Request, access: Access = EVERYTHING, lower_answer_limit: int = 0
+    ) -> Response:
         self.has_request = not self.go_on.is_set()
         try:
             await self.go_on.wait()
