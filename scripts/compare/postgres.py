@@ -89,6 +89,11 @@ class Postgres:
         return f"PostgreSQL {output.split()[2]}, asyncpg {asyncpg.__version__}"
 
     @property
+    def url(self) -> str:
+        """The address of the primary, with the password."""
+        return self._url
+
+    @property
     def pids(self) -> list[int]:
         """The process ids of the servers, and of the children that last as long as they do."""
         return [*self._processes.pids, *self._child_pids]

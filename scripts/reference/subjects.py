@@ -45,6 +45,7 @@ SUBJECTS: Final = {
         "locks.md",
         "lock lease Lease Lock semaphore Semaphore election Election announce Announcement",
     ),
+    "tables": Subject("Tables", "tables.md", "table Table TablePage"),
     "queues": Subject("Job queues", "queues.md", "queue Queue Job FailedJob"),
     "caches": Subject("Caches", "caching.md", "cached CachedFunction live_copy LiveCopy"),
     "rate-limits": Subject("Rate limits", "recipes.md", "rate_limit RateLimit Allowance"),

@@ -8,6 +8,7 @@ from kvstore.recipes.aio.live_copy import AsyncLiveCopy
 from kvstore.recipes.aio.queue import AsyncFailedJob, AsyncQueue
 from kvstore.recipes.aio.rate_limit import AsyncRateLimit
 from kvstore.recipes.aio.semaphore import AsyncSemaphore
+from kvstore.recipes.aio.table import AsyncTable
 
 __all__ = [
     "AsyncAnnouncement",
@@ -19,4 +20,5 @@ __all__ = [
     "AsyncQueue",
     "AsyncRateLimit",
     "AsyncSemaphore",
+    "AsyncTable",
 ]

@@ -9,6 +9,7 @@ from kvstore.recipes.sync.live_copy import LiveCopy
 from kvstore.recipes.sync.queue import FailedJob, Queue
 from kvstore.recipes.sync.rate_limit import RateLimit
 from kvstore.recipes.sync.semaphore import Semaphore
+from kvstore.recipes.sync.table import Table
 
 __all__ = [
     "Announcement",
@@ -20,4 +21,5 @@ __all__ = [
     "Queue",
     "RateLimit",
     "Semaphore",
+    "Table",
 ]

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, assert_type
 
 import kvstore
+from kvstore import recipes
 
 
 @dataclass
@@ -87,3 +88,13 @@ async def transactions(db: kvstore.Client, async_db: kvstore.AsyncClient) -> Non
     assert_type(db.transact(switch, operation_id="id"), bool | None)
     assert_type(await async_db.transact(switch_async), bool)
     db.transact(switch_async)  # type: ignore
+
+
+async def tables(db: kvstore.Client, async_db: kvstore.AsyncClient) -> None:
+    flags = recipes.table(db, "flag", type=Flag)
+    assert_type(flags.get(7), Flag | None)
+    assert_type(flags.update(7, lambda flag: Flag(not flag.on)), Flag | None)
+    records, _ = flags.page("on")
+    assert_type(records, list[Flag])
+    flags.put(3)  # type: ignore
+    assert_type(await recipes.table(async_db, "flag", type=Flag).find("on", True), Flag | None)
