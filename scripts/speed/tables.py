@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import random
 import statistics
 import sys
@@ -39,7 +38,6 @@ WRITERS: Final = 32
 CALLS: Final = {"put": 100, "lookup": 2_000, "page": 100, "backfill": 1}
 """The calls of one round. A backfill indexes all stored records."""
 
-SECRET: Final = b"an example"
 INDEXES: Final[dict[str, Any]] = {"unique": ["email"], "index": ["city+created"]}
 
 
@@ -66,7 +64,7 @@ def store(db: kvstore.Client, name: str, numbers: Iterable[int]) -> None:
 
 def email_key(email: str) -> str:
     """Return the key of an entry in the hand-written unique index."""
-    return keys.join("email-hash", hmac.new(SECRET, email.encode(), "sha256").hexdigest())
+    return keys.join("email", email)
 
 
 def city_key(each: User, index: str = "by-city") -> str:

@@ -14,6 +14,7 @@ import urllib.error
 import urllib.request
 from contextlib import ExitStack
 from importlib.util import find_spec
+from uuid import uuid4
 
 import pytest
 
@@ -30,8 +31,8 @@ PAGE = ROOT / "docs/use/fastapi.md"
 @pytest.fixture
 def programs(tmp_path):
     program, tests = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.M | re.S)
-    (tmp_path / "links.py").write_text(program)
-    (tmp_path / "test_links.py").write_text(tests)
+    (tmp_path / "shop.py").write_text(program)
+    (tmp_path / "test_shop.py").write_text(tests)
     return tmp_path
 
 
@@ -49,7 +50,7 @@ def test_the_tests_of_the_page_pass_with_the_fixture(programs):
 
 @pytest.mark.long
 def test_the_program_of_the_page_serves(programs, cluster):
-    command = [sys.executable, "-m", "uvicorn", "links:app", "--port", "0"]
+    command = [sys.executable, "-m", "uvicorn", "shop:app", "--port", "0"]
     settings = {**os.environ, "KVSTORE_URL": with_long_timeout(cluster.url)}
     log = programs / "log"
     with ExitStack() as held:
@@ -61,14 +62,13 @@ def test_the_program_of_the_page_serves(programs, cluster):
         wait_for(lambda: "running on" in log.read_text(), "the service runs")
         (url,) = re.findall(r"http://[\d.:]+", log.read_text())
         headers = {"Content-Type": "application/json"}
-        body = json.dumps({"url": f"{url}/links/none"}).encode()
-        request = urllib.request.Request(f"{url}/links", body, headers)
+        body = json.dumps({"email": "ada@example.org", "city": "Rome"}).encode()
+        request = urllib.request.Request(f"{url}/customers", body, headers)
         with urllib.request.urlopen(request, timeout=WAIT_S) as answer:
-            code = json.load(answer)["code"]
-        with urllib.request.urlopen(f"{url}/{code}", timeout=WAIT_S) as answer:
-            assert json.load(answer) == {"visits": 0}, "the link leads there"
-        with urllib.request.urlopen(f"{url}/links/{code}", timeout=WAIT_S) as answer:
-            assert json.load(answer) == {"visits": 1}
-        with pytest.raises(urllib.error.HTTPError, match="404") as refused:
-            urllib.request.urlopen(f"{url}/none", timeout=WAIT_S)
-        refused.value.close()
+            ada = json.load(answer)
+        with urllib.request.urlopen(f"{url}/customers/{ada['id']}", timeout=WAIT_S) as answer:
+            assert json.load(answer) == ada
+        for path, status in (f"/{uuid4()}", "404"), ("?city=Rome&cursor=junk", "400"):
+            with pytest.raises(urllib.error.HTTPError, match=status) as refused:
+                urllib.request.urlopen(f"{url}/customers{path}", timeout=WAIT_S)
+            refused.value.close()

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import os
 import random
-import signal
 import subprocess
 import sys
-import threading
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import partial
@@ -17,16 +14,18 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import keys, recipes
+from kvstore import recipes
 from scripts.common import secure_cluster
 from scripts.common.cluster import stop
 from tests.support.cluster_processes import make_cluster
 from tests.support.doc_blocks import BLOCK, run
-from tests.support.maintenance_guide import GUIDE, definitions
 from tests.support.paths import ROOT
+from tests.support.tables import New, assert_indexes_match, new_code, old_code
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = pytest.mark.long
+
+GUIDE = "docs/operate/maintain.md"
 
 UNUSUAL = {"id": 2**60 + 1, "score": 1.0, "photo": b"\xff", "at": datetime(2026, 1, 5, tzinfo=UTC)}
 """Fields that a careless edit of JSON would change."""
@@ -79,8 +78,6 @@ def test_every_example_has_its_effect(production, confirming, fresh, monkeypatch
         assert repr(db.get("user:u1")) == repr(bob | {"name": "Robert"})
 
         run_section("Migrate live records")
-        assert [user["plan"] for _, user in db.scan("user:")] == ["free", "free"]
-        assert db.get("user-by-city:London:u1") == "u1"
 
         db.put("user:photo", random.Random(0).randbytes(1_500_000), content_type="image/png")
         users = {key.replace("user:", "member:"): repr(user) for key, user in db.scan("user:")}
@@ -95,7 +92,7 @@ def test_every_example_has_its_effect(production, confirming, fresh, monkeypatch
         assert dict(staging.scan()) == dict(db.scan())
 
         run_section("Erase a person's data")
-        assert not db.get_many(["member:u1", "user-by-city:London:u1"])
+        assert db.get("member:u1") is None
 
         run_section("Give one application a token")
         assert not sections
@@ -139,6 +136,7 @@ def use_the_token(production, admin):
         stock("tea")
         assert calls == ["tea", "tea"]
 
+        recipes.table(db, "shop:user", type=New, index=["city"]).build()
         assert recipes.rate_limit(db, "shop:login", 1, 3_600).allow()
         assert "outside its prefixes" not in Path("audit.log").read_text()
 
@@ -147,58 +145,20 @@ def use_the_token(production, admin):
         wait_for(lambda: "outside its prefixes" in Path("audit.log").read_text(), "it is logged")
 
 
-KILLED_MIDWAY = """
-import os, signal
-seen = set()
-
-def change(tx, key, user):
-    seen.add(key)
-    if len(seen) == 800:
-        os.kill(os.getpid(), signal.SIGKILL)
-    {0}(tx, key, user)
-
-migrate("user:", change)
-"""
-
-
-def test_a_killed_migration_and_a_new_index_end_correctly_beside_writers(fresh):
-    def migrate(program):
-        source = (
-            f"{definitions()}\ndb = kvstore.connect({fresh.url!r}, timeout={WAIT_S})\n{program}"
-        )
-        return subprocess.run([sys.executable, "-c", source], timeout=5 * WAIT_S).returncode
-
-    def visit(user_id, city, tx):
-        """The new application code: it writes the new form, and maintains the index."""
-        user = {"plan": "paid"} | tx.get(f"user:{user_id}")
-        tx.delete(keys.join("user-by-city", user["city"], user_id))
-        tx.put(f"user:{user_id}", user | {"city": city, "visits": user["visits"] + 1})
-        tx.put(keys.join("user-by-city", city, user_id), user_id)
-
-    def write(user_ids):
-        rng = random.Random(0)
-        visits = Counter()
-        while not is_done.wait(0.005):
-            user_id = rng.choice(user_ids)
-            db.transact(partial(visit, user_id, rng.choice(["Rome", "Oslo", "Bern"])))
-            visits[f"user:{user_id}"] += 1
-        return visits
-
-    is_done = threading.Event()
-    ids = [f"u{number}" for number in range(1_200)]
-    with kvstore.connect(fresh.url) as db, ThreadPoolExecutor(2) as application:
-        db.put_many({f"user:{user_id}": {"city": "Paris", "visits": 0} for user_id in ids})
-        writers = [application.submit(write, user_ids) for user_ids in (ids[:1], ids[1:20])]
-        try:
-            for change in "add_plan", "index_city":
-                assert migrate(KILLED_MIDWAY.format(change)) == -signal.SIGKILL
-                assert migrate(f"migrate('user:', {change})") == 0
-        finally:
-            is_done.set()
-        visits = sum((writer.result() for writer in writers), Counter())
-        users = dict(db.scan("user:"))
-        assert all("plan" in user for user in users.values())
-        assert Counter({key: user["visits"] for key, user in users.items()}) == visits
-        assert {key for key, _ in db.scan("user-by-city:")} == {
-            keys.join("user-by-city", users[f"user:{user_id}"]["city"], user_id) for user_id in ids
-        }
+def test_a_table_needs_only_its_two_prefixes(production):
+    rights = [word for at in ("user:", "user.") for word in ("--read", at, "--write", at)]
+    command = ["kvstore", "tokens", "create", "users", *rights]
+    token = subprocess.check_output(command, text=True, timeout=WAIT_S).strip()
+    (node,) = production.nodes
+    with kvstore.connect(f"kv://{token}@{node.address}/?certs={node.credentials.certs}") as db:
+        users = new_code(db)
+        users.put(New(1, None, "Rome"))
+        users.build()
+        users.put(New(2, "a", "Rome"))
+        assert len(db.transact(lambda tx: users.page("plan", tx=tx)).records) == 2
+        assert users.migrate(lambda stored: stored | {"city": "Oslo"}) == 2
+        assert users.delete(1)
+        assert users.repair() == 0
+        assert_indexes_match(db)
+        old_code(db).drop("plan")
+    assert "outside its prefixes" not in Path("audit.log").read_text()

@@ -1,0 +1,36 @@
+"""Today's code reads and continues a table of each format, which `stores/tables.py` has written."""
+
+import tarfile
+from dataclasses import replace
+from uuid import UUID
+
+import pytest
+
+import kvstore
+from kvstore.recipes import Duplicate, IndexNotReady
+from tests.storage.stores.tables import MEMBERS, members
+from tests.storage.test_formats import STORES
+from tests.support.archives import AS_DATA
+from tests.support.waiting import WAIT_S
+
+
+@pytest.mark.parametrize("name", ["table-1"])
+def test_a_stored_table_is_read_and_continued(name, tmp_path):
+    with tarfile.open(STORES / f"{name}.tar.xz") as archive:
+        archive.extractall(tmp_path, **AS_DATA)
+    first, second, third = MEMBERS
+    with kvstore.open(tmp_path / name, durability="os", timeout=WAIT_S) as db:
+        table = members(db, "team")
+        assert table.find("email", first.email) == first
+        assert table.page("city+joined", "New York").records == [first, second]
+        assert table.page("team+born", third.team, start=third.born).records == [third]
+        assert table.page("paid+score", False, first.score).records == [first]
+        with pytest.raises(Duplicate):
+            table.put(replace(second, email=third.email))
+        with pytest.raises(IndexNotReady):
+            table.find("team", third.team)
+        table.migrate(lambda stored: stored | {"team": str(UUID(int=10 + stored["id"]))})
+        table.build()
+        assert table.find("team", UUID(int=13)).id == 3
+        assert table.repair() == 0
+        assert db.count("member.index:") == 14
