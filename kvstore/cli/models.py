@@ -24,6 +24,7 @@ from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
 from kvstore.cli.text import shown
 from kvstore.common.setting_values import user_path
+from kvstore.common.store_paths import key_of
 from kvstore.common.units import human_bytes
 from kvstore.errors import BadRequest, SetupError
 
@@ -53,6 +54,15 @@ class _UserPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path, after the checks of `click.Path`."""
         return super().convert(user_path(value), param, ctx)
+
+
+class _LocalOrStoredPath(_UserPath):
+    """A path on this machine, or a kv:// path, which stays text."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the path. Only a local one is checked here."""
+        is_stored = isinstance(value, str) and key_of(value) is not None
+        return value if is_stored else super().convert(value, param, ctx)
 
 
 @click.group()
@@ -118,7 +128,11 @@ def _metrics(_context: object, _option: object, pairs: tuple[str, ...]) -> dict[
 @cluster_options
 @click.argument("name")
 @click.argument(
-    "files", nargs=-1, required=True, type=_UserPath(exists=True, path_type=Path), metavar="FILES"
+    "files",
+    nargs=-1,
+    required=True,
+    type=_LocalOrStoredPath(exists=True, path_type=Path),
+    metavar="FILES",
 )
 @click.option(
     "--metric",
@@ -149,13 +163,13 @@ def publish(
     url: str,
     timeout: float,
     name: str,
-    files: tuple[Path, ...],
+    files: tuple[Path | str, ...],
     promote: bool,
     **options: Any,
 ) -> None:
     """Store a new revision of the model NAME, and print its number.
 
-    FILES is one folder, or one or more files.
+    FILES is one folder, or one or more files. A path such as kv://runs/7/final is in the store.
 
     Exclude files that are still being written. For the files that are refused, see Registry.publish
     in docs/reference/api/models.md.

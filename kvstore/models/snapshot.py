@@ -7,6 +7,7 @@
   still have the same digest. So they may grow.
 
 A file that is replaced by a rename after it was opened is still read whole, so that is no change.
+Files in the store follow the same rules, with their version in place of size and modification time.
 """
 
 from __future__ import annotations
@@ -19,11 +20,15 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
+from kvstore.client import ValueReader
 from kvstore.errors import BadRequest
+from kvstore.models.stored import StoredFile
 from kvstore.models.weights import HEAD_BYTES, may_be_weights
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from kvstore.models.files import Source
 
 log = logging.getLogger(__name__)
 
@@ -42,12 +47,14 @@ class Snapshot:
         weights: The names of the files that may be weights.
     """
 
-    def __init__(self, files: Mapping[str, Path | bytes]) -> None:
+    def __init__(self, files: Mapping[str, Source]) -> None:
         self.sizes: dict[str, int] = {}
         self.weights: set[str] = set()
         self._paths = {name: file for name, file in files.items() if isinstance(file, Path)}
+        self._stored = {name: file for name, file in files.items() if isinstance(file, StoredFile)}
         self._copies = {name: file for name, file in files.items() if isinstance(file, bytes)}
         self._stats: dict[str, os.stat_result] = {}
+        self._versions: dict[str, str] = {}
         self._digests: dict[str, str] = {}
         copy_bytes_max = min(COPY_BYTES_MAX, _ALL_COPIES_BYTES_MAX // len(files))
         for name in files:
@@ -58,15 +65,18 @@ class Snapshot:
             if name in self._paths:
                 self._stats[name] = os.fstat(source.fileno())
                 size = self._stats[name].st_size
+            elif isinstance(source, ValueReader):
+                self._versions[name] = source.entry.version
+                size = source.size
             else:
                 size = len(self._copies[name])
             head = source.read(min(size, HEAD_BYTES))
             if may_be_weights(name, head):
                 self.weights.add(name)
-            elif name in self._paths and size <= copy_bytes_max:
+            elif name not in self._copies and size <= copy_bytes_max:
                 self._copies[name] = head + source.read(size - len(head))
                 size = len(self._copies[name])
-            elif name in self._paths:
+            elif name not in self._copies:
                 self._digests[name] = _digest_of_start(source, size)
         self.sizes[name] = size
 
@@ -75,6 +85,8 @@ class Snapshot:
         if name in self._copies:
             return BytesIO(self._copies[name])
         try:
+            if name in self._stored:
+                return self._stored[name].open()
             return self._paths[name].open("rb")
         except FileNotFoundError:
             raise changed(name) from None
@@ -89,13 +101,15 @@ class Snapshot:
         The check depends on what the snapshot recorded when publishing began:
 
         - A file that is held in memory cannot change, and needs no check.
-        - For a weights file, the snapshot has no digest, only the size and modification time. They
-          are compared with those of `source`, the open file.
+        - For a weights file, the snapshot has no digest, only the size and modification time, or
+          the version. They are compared with those of `source`, the open file.
         - For any other file, the snapshot has a digest. It is compared with `sha256`, the digest of
           the bytes that were read.
         """
         if name in self._digests:
             is_same = sha256 == self._digests[name]
+        elif isinstance(source, ValueReader):
+            is_same = source.entry.version == self._versions[name]
         else:
             is_same = name in self._copies or self._is_unchanged(name, os.fstat(source.fileno()))
         if not is_same:
@@ -120,6 +134,13 @@ class Snapshot:
                     others.append(name)
                 elif os.path.samestat(self._stats[name], now):
                     raise changed(name)
+        for name, file in self._stored.items():
+            with suppress(FileNotFoundError), file.open() as source:
+                if source.entry.version == self._versions[name]:
+                    continue
+                if name in self.weights:
+                    raise changed(name)
+                others.append(name)
         for name in others:
             log.warning("%r changed during the upload, and is published as it was before", name)
 

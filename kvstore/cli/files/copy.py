@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +11,7 @@ from kvstore.cli.files.transfer import TransferBar, download, upload
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options, connect
 from kvstore.cli.text import key_argument
+from kvstore.common.store_paths import PREFIX, check_names_no_cluster, key_of
 from kvstore.errors import BadRequest
 from kvstore.models.files import files_below
 from kvstore.system.files import can_be_path, ignores_case
@@ -20,38 +21,31 @@ if TYPE_CHECKING:
 
     from kvstore.client import Client
 
-SCHEME: Final = "kv:"
-
 
 @click.command(
-    cls=Command, examples=["kvstore cp logo.png kv:logo", "kvstore cp -r ./checkpoints kv:runs/7/"]
+    cls=Command,
+    examples=["kvstore cp logo.png kv://logo", "kvstore cp -r ./checkpoints kv://runs/7/"],
 )
 @cluster_options
 @click.option("-r", "recursive", is_flag=True, help="Copy folders, or all keys under a prefix.")
 @click.argument("source")
 @click.argument("target")
 def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> ExitStatus:
-    """Copy a file to a key, or a key to a file. Keys are written as kv:KEY.
+    """Copy a file to a key, or a key to a file. Keys are written as kv://KEY or kv:KEY.
 
-    With -r, copy a folder to kv:PREFIX/, or kv:PREFIX/ to a folder. Each file corresponds to one
-    key that begins with PREFIX/.
+    With -r, copy a folder to kv://PREFIX/, or kv://PREFIX/ to a folder. Each file corresponds to
+    one key that begins with PREFIX/.
 
     If you repeat an interrupted command, a partly copied large file is resumed. Files that were
     already complete are copied again.
     """
-    to_key = target.startswith(SCHEME)
-    from_key = source.startswith(SCHEME)
-    if to_key == from_key:
+    keys = [key for key in map(key_of, (source, target)) if key is not None]
+    if len(keys) != 1:
         raise BadRequest(
-            "one of SOURCE and TARGET must be a key, written as kv:KEY, and the other a file"
+            "one of SOURCE and TARGET must be a key, written as kv://KEY, and the other a file"
         )
-    name = target if to_key else source
-    if name.startswith(f"{SCHEME}//"):  # as libraries write it (`kvstore.filesystem`)
-        key = name[len(SCHEME) :]
-        meant = key.lstrip("/")
-        click.echo(
-            f"{name} is the key {key!r}: write {SCHEME}{meant} for the key {meant!r}", err=True
-        )
+    [named] = keys
+    to_key = key_of(target) is not None
     if Path(source).is_dir() and not recursive and to_key:
         raise BadRequest(f"{source} is a folder: copy it with -r")
     count = 0
@@ -59,13 +53,13 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
     written: dict[str, str] = {}
     with connect(url, timeout) as client, TransferBar() as bar:
         if to_key:
-            for path, key in _files(Path(source), target[len(SCHEME) :], left_out):
+            if target.startswith(PREFIX):  # kv:KEY cannot be mistaken for an address
+                check_names_no_cluster(named, client._core.table.seeds)
+            for path, key in _files(Path(source), named, left_out):
                 upload(client, path, key_argument(key), bar)
                 count += 1
         else:
-            for key, path in _keys(
-                client, source[len(SCHEME) :], Path(target), recursive=recursive
-            ):
+            for key, path in _keys(client, named, Path(target), recursive=recursive):
                 _make_folder(path.parent, key)
                 if recursive and ignores_case(path.parent):
                     other = written.setdefault(str(path).casefold(), key)

@@ -62,7 +62,7 @@ class AsyncUpload:
         whole = hashlib.sha256()
         size = 0
         digests = []
-        with snapshot.open(path) as source:
+        with await asyncio.to_thread(snapshot.open, path) as source:
             for span in await asyncio.to_thread(cut, path, source, snapshot.sizes[path]):
                 data, sha256 = await asyncio.to_thread(read_span, source, span)
                 if len(data) < len(span):

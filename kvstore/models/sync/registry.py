@@ -30,6 +30,7 @@ from kvstore.models.index import Index, Revision, check_new_name, decode_index, 
 from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_tensor, header_bytes
 from kvstore.models.snapshot import Snapshot
 from kvstore.models.soundness import check_files
+from kvstore.models.stored import Store
 from kvstore.models.sync.downloads import Downloads
 from kvstore.models.sync.reader import Reader
 from kvstore.models.sync.records import Records, index_key
@@ -106,7 +107,8 @@ class Registry:
         Args:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
             files: The path of a folder or a file, or a list of file paths. It can also be a mapping
-                from file names to paths or bytes.
+                from file names to paths or bytes. A text such as ``kv://runs/7/final`` is a path in
+                the registry's cluster. Its content passes through memory, not the local disk.
             metrics: Numbers to store with the revision, such as ``{"accuracy": 0.97}``.
             tags: Labels to store with the revision. A mapping is stored as ``name=value`` labels.
             keep: Keep this number of the newest revisions, and remove older ones. The current
@@ -134,7 +136,8 @@ class Registry:
         check_new_name(name)
         if keep is not None:
             self._served(name)  # refuse before the upload, if the token may not read them
-        found = named_files(files, Selection(exclude, include))
+        selection = Selection(exclude, include)
+        found = named_files(files, selection, Store(self._client))
         snapshot = Snapshot(found)
         if check:
             check_files(snapshot)
