@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.nn.parallel import DistributedDataParallel
 from transformers import LlamaForCausalLM
 
@@ -75,19 +74,11 @@ def train(options: argparse.Namespace, db: kvstore.Client) -> None:
 
     job = f"{MODEL}-{options.cities}"
     checkpoints = Checkpoints(f"kv://training/{job}")
-    weights, moments = get_state_dict(network, course.optimizer)
-    state = {"model": weights, "optimizer": moments}
+    state = {"model": network.module, "optimizer": course.optimizer}
     done = checkpoints.load_newest(state) or 0
-    set_state_dict(
-        network,
-        course.optimizer,
-        model_state_dict=state["model"],
-        optim_state_dict=state["optimizer"],
-    )
     for epoch in range(done + 1, options.epochs + 1):
         loss = course.epoch(examples, epoch)
-        weights, moments = get_state_dict(network, course.optimizer)
-        checkpoints.save({"model": weights, "optimizer": moments}, epoch)
+        checkpoints.save(state, epoch)
         if rank == 0:
             progress = {"epoch": epoch, "loss": loss, "workers": workers}
             db.put(f"trainer:{job}", progress, ttl=3_600)

@@ -1,4 +1,4 @@
-"""The lines of docs/use/libraries.md run as they are pasted."""
+"""The lines of the guides to libraries and to training run as they are pasted."""
 
 from __future__ import annotations
 
@@ -14,3 +14,17 @@ def test_every_block_runs(cluster, db):
     blocks = list(BLOCK.finditer((ROOT / "docs/use/libraries.md").read_text()))
     assert len(blocks) > 7
     run(blocks, cluster, {"__name__": "__main__"})
+
+
+def test_the_training_loop_resumes_exactly(cluster, db):
+    import torch
+
+    loop = next(BLOCK.finditer((ROOT / "docs/use/training.md").read_text()))
+    whole, resumed = {"__name__": "__main__"}, {"__name__": "__main__"}
+    run([loop], cluster, whole)
+    weights = whole["model"].weight.clone()
+    whole["checkpoints"].load(whole["state"], 80)
+    whole["checkpoints"].save(whole["state"], 80)  # now the newest, as after a crash
+    run([loop], cluster, resumed)
+    assert resumed["done"] == 80
+    assert torch.equal(resumed["model"].weight, weights)

@@ -1,0 +1,49 @@
+"""Calls that all processes of a job make together. Without a process group there is one process.
+
+An exception in one process is raised in all of them. Otherwise the others would wait forever.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch.distributed as dist
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+
+def own_rank() -> int:
+    """Return the rank of this process."""
+    return dist.get_rank() if dist.is_initialized() else 0
+
+
+def rank_count() -> int:
+    """Return the number of processes in the job."""
+    return dist.get_world_size() if dist.is_initialized() else 1
+
+
+def on_all_ranks(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> list[T]:
+    """Call a function in each process, and return all results, by rank."""
+    if not dist.is_initialized():
+        return [call()]
+    outcomes: list[Any] = [None] * rank_count()
+    try:
+        result = call()
+    except Exception as error:
+        dist.all_gather_object(outcomes, (None, error), group=group)
+        raise
+    dist.all_gather_object(outcomes, (result, None), group=group)
+    for _, failure in outcomes:
+        if failure is not None:
+            raise failure
+    return [result for result, _ in outcomes]
+
+
+def on_rank_0(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> T:
+    """Call a function on rank 0, and return its result in all processes."""
+    results: list[Any] = on_all_ranks(lambda: call() if own_rank() == 0 else None, group)
+    result: T = results[0]
+    return result
