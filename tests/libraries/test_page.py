@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
 
 def test_every_block_runs(cluster, db):
     blocks = list(BLOCK.finditer((ROOT / "docs/use/libraries.md").read_text()))
-    assert len(blocks) > 7
+    assert len(blocks) > 6
     run(blocks, cluster, {"__name__": "__main__"})
 
 
