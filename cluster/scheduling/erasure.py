@@ -140,6 +140,8 @@ class Erasure:
         if slot is None or not slot.holds_state:
             self._end(number)
             return None
+        if not self._ctx.unix_ms:  # R50: no delete has an age. R5 needs the recent entries.
+            return None
         search = self._searches[number]
         if search.end.established != slot.established:  # R11 may have replaced searched entries
             search = self._searches[number] = _Search(slot.position)
@@ -165,7 +167,7 @@ class Erasure:
         while search.searched_to < search.end.sequence and self._room_bytes > 0:
             page = log_page(slot, search.searched_to, ctx.store, key_log.LOG_PAGE_BYTES)
             for sequence, raw in page:
-                if is_old_delete(decode_entry(raw), ctx.ttl_start_ms, ctx.retention.age_ms_max):
+                if is_old_delete(decode_entry(raw), ctx.unix_ms, ctx.retention.age_ms_max):
                     search.last_delete = sequence
             search.searched_to = page[-1][0] if page else search.end.sequence
             self._room_bytes -= LOG_READ_BYTES + sum([len(raw) for _, raw in page])

@@ -98,7 +98,8 @@ class Compactions:
             )
         if erasure.failed_slots:
             return (
-                f"{erasure.failed_slots} of its slots take no writes or are damaged; run the"
-                " command again when `kvstore status` shows no problems"
+                f"{erasure.failed_slots} of its slots take no writes or are damaged, or the node"
+                " does not know the time; run the command again when `kvstore status` shows no"
+                " problems"
             )
         return ""

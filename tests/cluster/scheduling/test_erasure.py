@@ -8,6 +8,7 @@ from kvstore.cluster.replication import key_log
 from kvstore.cluster.replication.key_log import LogEntry
 from kvstore.cluster.replication.messages import Erase
 from kvstore.cluster.scheduling.erasure import RESEND_MS, STALLED_MS, is_old_delete
+from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.snapshot_changes import KeptLogs, Marks
 from kvstore.storage.engine import Table
 from kvstore.wire.protocol import ListChanges, LogRange, MarkSnapshot
@@ -203,3 +204,17 @@ def test_r5_no_retry_happens_twice_after_an_erasure(c):
     assert isinstance(recent.answer, Number)
     assert recent_again.answer == recent.answer
     assert c.value(1, b"n") == 1
+
+
+def test_r50_nothing_is_erased_while_two_clocks_disagree(c, monkeypatch):
+    c.put(1, b"recent", 1)
+    c.delete(1, b"recent")
+    c.settle()
+    set_time = SlotTable.set_time
+
+    def disagreeing(table, now_ms, unix_ms):
+        set_time(table, now_ms, unix_ms=0, ttl_start_ms=unix_ms + AGE_MS)
+
+    monkeypatch.setattr(SlotTable, "set_time", disagreeing)
+    assert erase(c, 1).failed_slots == 1
+    assert b"recent" in logged_keys(c, 1)

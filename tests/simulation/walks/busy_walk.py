@@ -43,7 +43,7 @@ class BusyWorld(World):
         if kind == "t":
             self.now_ms += rng.choice([1, 5, 20, 20, 100, 800])
             node = rng.choice(self.nodes)
-            node.table.set_time(self.now_ms, 0)
+            node.table.set_time(self.now_ms, self.unix_ms)
             node.table.tick()
         elif kind == "e":
             for node in self.nodes:

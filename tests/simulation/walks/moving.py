@@ -149,7 +149,7 @@ class MovingWorld(World):
             self.now_ms += rng.choice([5, 50, 50, 300, 1_000])
             for node in self.nodes:
                 if rng.random() < 0.7:
-                    node.table.set_time(self.now_ms, 0)
+                    node.table.set_time(self.now_ms, self.unix_ms)
                     node.table.tick()
         elif kind == "e":
             for node in self.nodes:
