@@ -6,10 +6,15 @@ import asyncio
 import time
 
 import pytest
+from redis.exceptions import ResponseError
 
+from kvstore.client import AsyncClient
+from kvstore.errors import Unavailable
 from kvstore.node.clock import SystemClock
+from kvstore.redis.storage import clock
 from kvstore.redis.storage.clock import Clock
 from kvstore.redis.storage.records import tag_of
+from tests.support.clocks import told_time
 from tests.support.redis_harness import running_gateways
 
 pytestmark = pytest.mark.virtual_time
@@ -53,3 +58,29 @@ async def test_the_clock_is_right_though_the_first_answer_comes_late(gateways):
     nodes = Clock(Late())
     await nodes.refresh(tag_of(0))
     assert abs(nodes.now_us() / 1e6 - time.time()) < 0.9
+
+
+async def test_a_lock_has_one_owner_after_the_machine_has_slept(gateways, monkeypatch):
+    redis = await gateways.client(await gateways.open())
+    await redis.set("before", 1)
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3_600 * 10**9)
+    assert await redis.set("lock", "first", nx=True, ex=60)
+    assert not await redis.set("lock", "second", nx=True, ex=60)
+
+
+async def test_commands_fail_until_the_first_measurement_succeeds(gateways, monkeypatch):
+    async def no_quorum(*_, **__):
+        raise Unavailable("no quorum")
+
+    unix_ms = SystemClock.unix_ms
+    monkeypatch.setattr(SystemClock, "unix_ms", lambda self: unix_ms(self) + 3_600_000)
+    redis = await gateways.client(await gateways.open())
+    await redis.ping()
+    with monkeypatch.context() as outage:
+        outage.setattr(clock, "cluster_time", told_time(0))
+        outage.setattr(AsyncClient, "put", no_quorum)
+        with pytest.raises(ResponseError, match="cannot get the time"):
+            await redis.set("lock", "early", nx=True, ex=60)
+    assert await redis.set("lock", "first", nx=True, ex=60)
+    assert not await redis.set("lock", "second", nx=True, ex=60)

@@ -142,6 +142,11 @@ class Group:
             self._units.append(self._queue.popleft())
             yield self._units[-1]
 
+    def take_queue(self) -> None:
+        """Take all queued commands without running them, so that `fail` answers them."""
+        self._units += self._queue
+        self._queue.clear()
+
     def reopen(self) -> None:
         """Put the commands that were taken for this commit back at the front of the queue.
 

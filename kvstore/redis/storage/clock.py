@@ -2,7 +2,9 @@
 
 A slot's primary decides when a key expires. So the gateway stores a record with a time to live, and
 computes the primary's time from its expiry time. Between two such measurements it uses its
-monotonic clock, so the wall clock of its machine does not matter.
+monotonic clock, so the wall clock of its machine does not matter. But the monotonic clock stands
+still while the machine is suspended. So after a jump of the wall clock, commands wait for a new
+measurement, as on a node (rule 50).
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from kvstore.client.lowlevel import async_run_flow, cluster_time
+from kvstore.cluster.clock_vote import JUMP_MS, ROUND_TRIP_MS_MAX
 from kvstore.common.tasks import start_logged
-from kvstore.errors import KVError
+from kvstore.errors import DiskFull, KVError, OutcomeUnknown, Overloaded, Unavailable
 from kvstore.redis.storage.records import CLOCK
 
 if TYPE_CHECKING:
@@ -26,6 +29,8 @@ MEASURE_INTERVAL_S: Final = 60.0
 SAMPLES: Final = 3
 """Number of samples in a measurement. Each sample is too high by the latency of its write, which
 for the first one includes connecting. So the lowest sample is the best."""
+
+POLL_S: Final = 0.1
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -42,10 +47,12 @@ class Clock:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._offset_us = time.time_ns() // 1_000 - _monotonic_us()
+        self._offset_us = _own_offset_us()
         """The nodes' clock minus our monotonic clock; at first estimated from our wall clock."""
+        self._own_offset_us: int | None = None
+        """Our wall clock minus our monotonic clock at the last measurement; None before one."""
         self._fresh_until = 0.0
-        self._measuring: asyncio.Task[None] | None = None
+        self._measuring: asyncio.Task[KVError | None] | None = None
 
     def now_us(self) -> int:
         """Return the time in microseconds since 1970."""
@@ -58,30 +65,35 @@ class Clock:
     async def refresh(self, tag: bytes) -> None:
         """Refresh this gateway's estimate of the storage nodes' time, if the estimate is stale.
 
-        Callers wait only for the very first measurement. Later ones run in the background.
+        Callers wait for the first measurement, and after a jump. Others run in the background.
 
         Args:
             tag: The key prefix for the temporary record that is written to measure the time. If the
                 client's access token cannot write under this prefix, the gateway asks a node once.
-        """
-        if time.monotonic() < self._fresh_until:
-            return
-        is_first = not self._fresh_until
-        if self._measuring is None or self._measuring.done():
-            self._measuring = start_logged(self._measure(tag + CLOCK), "clock measurement")
-        if is_first:
-            await asyncio.shield(self._measuring)
 
-    async def _measure(self, key: bytes) -> None:
+        Raises:
+            Unavailable: there is no valid estimate, and the tag's slot does not answer.
+        """
+        own_us = self._own_offset_us
+        is_void = own_us is None or abs(_own_offset_us() - own_us) > 1_000 * JUMP_MS
+        if not is_void and time.monotonic() < self._fresh_until:
+            return
+        if self._measuring is None or self._measuring.done():
+            self._measuring = start_logged(self._measure(tag + CLOCK, is_void), "clock measurement")
+        if is_void and (outage := await asyncio.shield(self._measuring)):
+            raise Unavailable(f"the gateway cannot get the time from the nodes: {outage}")
+
+    async def _measure(self, key: bytes, is_void: bool) -> KVError | None:
+        """Update the estimate. Return the error if an outage has left it void."""
+        own_us = _own_offset_us()
+        is_first = self._own_offset_us is None
         offsets_us = []
         try:
-            asked_us = _monotonic_us()
-            told_ms = await async_run_flow(self._client, cluster_time)
+            told_us = await self._told_offset_us()
+            if told_us is not None and is_void:
+                self._offset_us = told_us
             # R50: while the time is unknown, a time to live may count from a clock that is ahead.
-            is_first = not self._fresh_until
-            if told_ms and is_first:
-                self._offset_us = 1_000 * told_ms - asked_us
-            for _ in range(SAMPLES if told_ms or is_first else 0):
+            for _ in range(SAMPLES if told_us is not None or is_first else 0):
                 begin_us = _monotonic_us()
                 await self._client.put(key, None, ttl=MEASURE_INTERVAL_S)
                 entry = await self._client.get_entry(key)
@@ -89,11 +101,23 @@ class Clock:
                     written = entry.expires_at - _EPOCH
                     then_us = written.total_seconds() * 1e6 - MEASURE_INTERVAL_S * 1e6
                     offsets_us.append(int(then_us) - begin_us)
-        except KVError:  # a token that may not write here needs no times to live
-            pass
+        except KVError as error:  # a token that may not write here needs no times to live
+            if is_void and not offsets_us and _is_outage(error):
+                return error
         if offsets_us:
             self._offset_us = min(offsets_us)
+        self._own_offset_us = own_us
         self._fresh_until = time.monotonic() + MEASURE_INTERVAL_S
+        return None
+
+    async def _told_offset_us(self) -> int | None:
+        """Ask a node for the offset. Return None if a vote does not make its time known."""
+        until_us = _monotonic_us() + 1_000 * ROUND_TRIP_MS_MAX
+        while (asked_us := _monotonic_us()) < until_us:
+            if told_ms := await async_run_flow(self._client, cluster_time):
+                return 1_000 * told_ms - asked_us
+            await asyncio.sleep(POLL_S)
+        return None
 
     async def close(self) -> None:
         """Cancel the background task that measures the storage nodes' time, if it is running."""
@@ -102,5 +126,14 @@ class Clock:
             await asyncio.gather(self._measuring, return_exceptions=True)
 
 
+def _is_outage(error: KVError) -> bool:
+    has_answered = isinstance(error, DiskFull | Overloaded)
+    return isinstance(error, Unavailable | OutcomeUnknown) and not has_answered
+
+
 def _monotonic_us() -> int:
     return time.monotonic_ns() // 1_000
+
+
+def _own_offset_us() -> int:
+    return time.time_ns() // 1_000 - _monotonic_us()
