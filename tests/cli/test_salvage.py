@@ -150,7 +150,7 @@ def test_each_slot_is_read_from_its_newest_copy(tmp_path: Path) -> None:
     assert [traces(disk) for disk in disks] == before, "nothing was changed"
 
 
-def test_a_dump_keeps_expiry_and_content_type_and_drops_expired_keys(tmp_path: Path) -> None:
+def test_a_dump_keeps_expiry_and_content_type_whatever_its_own_clock_says(tmp_path: Path) -> None:
     now_ms = int(time.time() * 1_000)
     disk = make_disk(
         tmp_path / "n1",
@@ -162,9 +162,10 @@ def test_a_dump_keeps_expiry_and_content_type_and_drops_expired_keys(tmp_path: P
         ),
     )
     result = CliRunner().invoke(dump, ["-", "--data-dir", disk], standalone_mode=False)
-    page, short = (json.loads(line) for line in result.stdout.splitlines())
+    gone, page, short = (json.loads(line) for line in result.stdout.splitlines())
     assert page == {"key": "page", "value": "x", "content_type": "text/html"}
     assert short["expires_at"].endswith("Z")
+    assert gone["expires_at"] < short["expires_at"], "`load` decides whether it has expired"
 
 
 def test_missing_slots_and_missing_writes_are_reported(tmp_path: Path) -> None:
@@ -352,7 +353,7 @@ def test_a_committed_intent_is_applied_in_every_page(tmp_path):
     slots = transfer(content=stored, hidden=intent(changes))
     disks = make_disks(tmp_path, slots, slots)
     before = [traces(disk) for disk in disks]
-    within = {"k:b": "new", "k:c": "added", "k:e": "kept"}
+    within = {"k:b": "new", "k:c": "added", "k:e": "kept", "k:f": "new"}
     assert save(*disks) == ({"ada": 40, "a": "first", **within, "l": "kept", "z": "last"}, "", 0)
     assert save(*disks, options=("--prefix", "k:")) == (within, "", 0)
     with salvage.StoppedNodes(disks, even_lost=False) as nodes:

@@ -7,6 +7,9 @@ the one with the highest position, and a copy that was found damaged only if the
 (rule 18). If the disks are a quorum of the slot's config, that copy has every acknowledged write,
 for the same reason for which a candidate with a quorum may serve.
 
+No key is left out for its expiry time, because this machine's clock may be wrong. `kvstore load`
+judges that by the time of its cluster (rule 50).
+
 The parts of a large value never change, so any copy of a part will do.
 
 Transactions across slots are whole (`committed_intents`) if every slot is read in full, and with
@@ -19,7 +22,6 @@ from __future__ import annotations
 import errno
 import io
 import os
-import time
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Final, Self
 
@@ -33,7 +35,7 @@ from kvstore.client.scanning.walk import checked_prefix, page_of
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.limits import SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.records import RecordError, is_expired
+from kvstore.cluster.records import RecordError
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.common.units import counted
 from kvstore.errors import CorruptValue
@@ -112,7 +114,6 @@ class StoppedNodes:
         ``errors`` also has an entry if a part of the slot cannot be read from any disk.
         """
         begin = checked_prefix(prefix)
-        now_ms = int(1_000 * time.time())
         number, _, place = (cursor or "0:").partition(":")
         slot = int(number)
         following = f"{slot + 1}:" if slot + 1 < len(self._copies) else None
@@ -129,10 +130,9 @@ class StoppedNodes:
                 if len(keys) == limit or size > SCAN_PAGE_BYTES_MAX:
                     following = f"{slot}:{key.hex()}"
                     break
-                if not is_expired(record, now_ms):
-                    keys.append(key)
-                    records.append(record)
-                    size += len(key) + len(record)
+                keys.append(key)
+                records.append(record)
+                size += len(key) + len(record)
         except CorruptValue as error:
             failure = str(error)
             if (rest := self._key_behind_damage(slot, start)) is not None:
