@@ -23,7 +23,7 @@ from kvstore.backup.reader import Reader
 from kvstore.backup.surplus import scan_heads
 from kvstore.cli.backups.output import warn
 from kvstore.client import ClientCore
-from kvstore.client.lowlevel import AsyncDriver, Send, StreamTransport
+from kvstore.client.lowlevel import AsyncDriver, Send, StreamTransport, cluster_time, run_flow
 from kvstore.cluster.records import expires_at_ms, record_version
 from kvstore.errors import SetupError, Unavailable
 from kvstore.node.views.status_records import BackupPoint
@@ -115,7 +115,7 @@ async def _is_covered(at: datetime, last: Point, base: str, store: Target) -> bo
 
 def _store_equals(client: Client, point: Reader) -> bool:
     """Return whether the store has the keys and versions of a point, apart from expired keys."""
-    now_ms = 1_000 * time.time()
+    now_ms = run_flow(client, cluster_time)
 
     def versions(pages: Iterable[Iterable[Row]]) -> Iterator[tuple[bytes, bytes]]:
         for page in pages:

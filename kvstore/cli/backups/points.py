@@ -17,8 +17,8 @@ from kvstore.cli.backups.output import ERRORS_SHOWN_MAX, warn
 from kvstore.cli.backups.restore_output import keys_text
 from kvstore.cli.output import Duration, ExitStatus, print_json, stderr_console
 from kvstore.cli.progress import Bar
-from kvstore.client.lowlevel import cluster_id_of
-from kvstore.errors import BadRequest, SetupError
+from kvstore.client.lowlevel import cluster_id_of, cluster_time, datetime_of, run_flow
+from kvstore.errors import BadRequest, SetupError, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from kvstore.client.lowlevel import Target
 
 LATEST: Final = "latest"
-AtOption = datetime | int | Literal["latest"]
+AtOption = datetime | timedelta | int | Literal["latest"]
 
 
 class PointType(click.ParamType):  # type: ignore[type-arg]
@@ -58,7 +58,9 @@ class PointType(click.ParamType):  # type: ignore[type-arg]
             return time
         if text[-1:].isalpha():
             with suppress(click.BadParameter, OverflowError):
-                return datetime.now(UTC) - timedelta(seconds=Duration().convert(text, param, ctx))
+                age = timedelta(seconds=Duration().convert(text, param, ctx))
+                if age < datetime.now(UTC) - datetime.min.replace(tzinfo=UTC):
+                    return age
         with suppress(ValueError):
             if advice := unix_time_advice(float(text)):
                 self.fail(f"{text} is not a point's number. {advice}")
@@ -179,8 +181,18 @@ def read_point(
             "contain the mistake, or half of an interrupted restore. Choose a time or a number\n"
             + _ranges_text(history)
         )
-    point = history.choose(None if isinstance(at, str) else at, warn)
-    age_s = round((datetime.now(UTC) - point.taken_at).total_seconds())
+    now_ms = run_flow(client, cluster_time)  # the points are dated by it, and not by this machine
+    now = datetime_of(now_ms) if now_ms else datetime.now(UTC)
+    if isinstance(at, timedelta):
+        if not now_ms:
+            raise Unavailable(
+                "--at cannot be an age, because the cluster does not know the time: its clocks "
+                "disagree, or most machines are down. Choose a time or a number\n"
+                + _ranges_text(history)
+            )
+        at = now - at
+    point = history.choose(None if isinstance(at, str) else at, warn, now)
+    age_s = round((now - point.taken_at).total_seconds())
     age = f"{timedelta(seconds=abs(age_s))} {'ago' if age_s >= 0 else 'in the future'}"
     click.echo(f"using {point}, taken {age}. To choose it again: --at {point.number}", err=True)
     if not is_same_store:

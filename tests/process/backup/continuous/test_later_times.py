@@ -7,8 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from kvstore.cli.backups import activity
+from kvstore.backup import history
+from kvstore.cli.backups import activity, points
 from kvstore.errors import Unavailable
+from tests.support.clocks import told_time
 from tests.support.cluster_processes import command_here
 from tests.support.points import taking_rounds
 from tests.support.waiting import WAIT_S, wait_for
@@ -113,3 +115,26 @@ def test_a_restore_warns_if_no_node_answers(rounds, run, monkeypatch):
 
     monkeypatch.setattr(activity, "_ask_nodes", fail)
     assert UNSURE in run("restore --at 0s --keep-existing")
+
+
+@pytest.mark.parametrize("error_days", [-1, 1])
+def test_an_age_counts_back_from_the_time_of_the_cluster(rounds, run, monkeypatch, error_days):
+    class WrongClock(type):
+        def __instancecheck__(cls, value):
+            return isinstance(value, datetime)
+
+    class WrongDatetime(datetime, metaclass=WrongClock):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + timedelta(days=error_days)
+
+    for module in (history, points):
+        monkeypatch.setattr(module, "datetime", WrongDatetime)
+    assert "using point 2 " in run("restore --at 0s --dry-run")
+    assert "before the oldest point" in run("restore --at 1h --dry-run", status=2)
+
+
+def test_an_age_is_refused_while_the_time_is_unknown(rounds, run, monkeypatch):
+    monkeypatch.setattr(points, "cluster_time", told_time(0))
+    assert "does not know the time" in run("restore --at 0s --dry-run", status=3)
+    assert "using point 2 " in run("restore --at 2 --dry-run")
