@@ -1,15 +1,18 @@
 """The check that keeps `kvstore put` from changing the type of a value without being told to.
 
 `get` prints a dict as JSON, and `put` would store that as bytes, which `get` then prints the same
-way. So `put` first reads the start of the old value. The read and the write are separate calls;
-only ``--if-version`` excludes a write of another client between them.
+way. So `put` first reads the start of the old value. A pipe or a large file can take long, so
+`put` reads it again when its input has ended. The write itself has no condition, because it would
+fail whenever another client has written a value of the same type.
 """
 
 from __future__ import annotations
 
+import io
 import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
 from kvstore.client.lowlevel import run_flow
 from kvstore.client.outcomes import shown
 from kvstore.client.scanning.file_listing import read_head
@@ -18,6 +21,8 @@ from kvstore.errors import BadRequest, CorruptValue
 from kvstore.values.codec import check_key, version_to_text
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from kvstore.client import Client, ClientCore, Key
     from kvstore.client.lowlevel import Flow
 
@@ -42,7 +47,7 @@ class Stored(NamedTuple):
     version: str
 
 
-def read_stored(client: Client, key: Key) -> Stored | None:
+def read_stored(client: Client, key: Key, *, timeout_s_min: float = 0.0) -> Stored | None:
     """Describe a key's value; None if it is absent or damaged, or the token may not read it.
 
     Raises:
@@ -51,6 +56,7 @@ def read_stored(client: Client, key: Key) -> Stored | None:
     raw_key = check_key(key)
 
     def flow(core: ClientCore, deadline: float) -> Flow[bytes | None]:
+        deadline = max(deadline, core.now() + timeout_s_min)
         yield from core.ready(deadline)
         if not raw_key.startswith(core.table.readable):  # a refused read would be audited
             return None
@@ -85,3 +91,28 @@ def refuse_new_type(key: Key, stored: Stored, *, is_text: bool) -> None:
         f"To keep the type, add {options.get(stored.type, '--json')}. To store {new}, add "
         f"{to_change}"
     )
+
+
+def refuse_changed_type(client: Client, key: Key, content_type: str) -> None:
+    """Raise `BadRequest` if a key now has another value than bytes with ``content_type``."""
+    stored = read_stored(client, key, timeout_s_min=STEP_TIMEOUT_S_MIN)  # a step of an upload
+    if stored and (stored.type, stored.content_type) != ("bytes", content_type):
+        raise BadRequest(
+            f"the type or content type of key {shown(key)} has changed while the input was read; "
+            "nothing was written. Look at its new value, then run the command again"
+        )
+
+
+class CheckedAtEnd(io.BufferedReader):
+    """A file that calls ``check`` when `read` reaches its end."""
+
+    def __init__(self, file: io.BufferedReader, check: Callable[[], None]) -> None:
+        super().__init__(file)
+        self._check = check
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        """Read the next bytes, and call ``check`` if there are none."""
+        data = super().read(size)
+        if not data:
+            self._check()
+        return data

@@ -176,7 +176,7 @@ async def test_put_get_and_copy_transfer_large_values(
         await run("get", "one", "-o", str(tmp_path / "one"))
         assert (tmp_path / "one").read_bytes() == DATA
         await run("put", "two", "-", data=DATA)
-        assert b"20.0MiB" in await run("scan")
+        assert b'"size":%d' % len(DATA) in await run("scan", "-o", "json")
         await run("cp", "-r", str(folder), "kv:runs/7/")
         assert await run("scan", "runs/", "-o", "name") in (
             b"runs/7/deep/notes.txt\nruns/7/model.bin\n",

@@ -45,7 +45,8 @@ def test_an_outfile_gives_the_values_of_the_table(name):
 
 def test_the_output_of_the_client_gives_the_values_of_the_table():
     content = (EXPORTS / "batch.txt").read_bytes()
-    assert read(content, form="mysql") == (TABLE | {"k06": "NULL"}, {})
+    assert read(content, form="mysql", null_word="text") == (TABLE | {"k06": "NULL"}, {})
+    assert read(content, form="mysql", null_word="null") == (TABLE | {"k08": None}, {})
     assert read("key\tvalue\na\tx\r\n", form="mysql") == ({"a": "x\r"}, {})
 
 
@@ -71,6 +72,28 @@ def test_the_output_of_the_client_gives_the_values_of_the_table():
 )
 def test_a_few_rows_show_the_form_of_an_export(content, values):
     assert list(export(content).values()) == values
+
+
+@pytest.mark.parametrize(
+    ("header", "options"), [("key\tvalue", {}), ("", {"columns": "key,value"})]
+)
+def test_the_word_null_needs_an_option(header, options):
+    good, bad = read(f"{header}\na\tNULL\nb\tnot NULL\nc\t\\\\N\n", form="mysql", **options)
+    assert (good, [*bad]) == ({"b": "not NULL", "c": "\\N"}, [2])
+    assert "--null-word null" in bad[2]
+
+
+def test_the_word_null_is_text_if_null_has_an_escape():
+    assert export("a\tNULL\nb\t\\N\n") == {"a": "NULL", "b": None}
+
+
+def test_null_can_be_stored_as_empty_text():
+    assert export("a\t\\N\n", keep_null=False) == {"a": ""}
+    content = "a\tb\n1\t\\N\n"
+    with pytest.raises(BadRequest, match=r"'b' is NULL.*--no-keep-null"):
+        read(content, "a,b", form="postgres")
+    rows, _ = read(content, "a,b", form="postgres", keep_null=False)
+    assert [*rows.values()] == [{"a": "1", "b": ""}]
 
 
 def test_a_bad_row_does_not_change_the_line_end():

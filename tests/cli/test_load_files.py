@@ -180,6 +180,19 @@ def test_a_short_last_row_without_a_line_end_is_left_out(last: str) -> None:
     assert "may be cut off" in bad[3]
 
 
+@pytest.mark.parametrize("footer", ["Exported on Monday\n", '\n"Confidential"\nPage 1\n\n'])
+def test_a_footer_does_not_become_a_key(footer: str) -> None:
+    good, bad = read(f"id,name\n1,Ada\n2,Zoë\n{footer}", "id")
+    assert (good, len(bad)) == (PEOPLE, len(footer.strip().splitlines()))
+    assert all("may be a footer" in reason and "--comment" in reason for reason in bad.values())
+
+
+@pytest.mark.parametrize("rows", [["a", "", "b,2", "c"], [f"k{number}" for number in range(99)]])
+def test_rows_with_only_a_key_are_no_footer(rows: list[str]) -> None:
+    good, bad = table("\n".join(["key,value", *rows, ""]))
+    assert ([*good], bad) == ([row.split(",")[0] for row in rows if row], {})
+
+
 def test_the_lines_of_a_cell_that_is_cut_off_do_not_become_keys() -> None:
     good, bad = table('key,value\na,1\nb,"one\ntwo\nthree\n')
     assert (good, [*bad]) == ({"a": "1"}, [3, 4, 5])

@@ -146,7 +146,10 @@ def encoded_dump(declared, codec, key):
         ("KOI8R", "koi8-r", "Зоя", None),
         ("BIG5", "cp950", "碁恒裏", None),
         ("SJIS", "cp932", "表①", None),  # the second byte is a backslash
-        ("LATIN1", "latin-1", "Ã©", None),  # also valid as UTF-8
+        ("LATIN1", "latin-1", "Ã©", "latin-1"),  # also valid as UTF-8
+        ("LATIN1", "utf-8", "Zoë", "utf-8"),
+        ("LATIN1", "utf-8-sig", "Zoë", None),
+        ("LATIN1", "ascii", "Zoe", None),
         ("LATIN1", "utf-16", "Zoë", None),  # redirected by PowerShell
         ("LATIN1", "cp1251", "Зоя", "cp1251"),
     ],
@@ -156,6 +159,23 @@ def test_client_encoding_is_used_instead_of_asking(declared, codec, key, option,
     path.write_bytes(encoded_dump(declared, codec, key))
     assert keys_in(path, [], table="t", encoding=option) == [key.encode()]
     assert [*read(path.read_bytes(), "id", table="t", encoding=option)[0]] == [key]
+
+
+@pytest.mark.parametrize(("declared", "key"), [("LATIN1", "Zoë"), ("WIN1251", "Зоя")])
+def test_a_dump_that_may_have_been_converted_to_utf_8_needs_an_option(declared, key, tmp_path):
+    path = tmp_path / "shop.sql"
+    path.write_bytes(encoded_dump(declared, "utf-8", key))
+    with pytest.raises(BadRequest, match=r"nothing was stored.*--encoding utf-8"):
+        keys_in(path, [], table="t")
+    with pytest.raises(BadRequest, match="--encoding utf-8"):
+        read(path.read_bytes(), "id", table="t")
+
+
+def test_a_late_byte_shows_that_a_file_was_not_converted(tmp_path):
+    path = tmp_path / "shop.sql"
+    rest = "--\n" + "-" * 300_000 + "\n-- Zoë\n"
+    path.write_bytes(encoded_dump("LATIN1", "latin-1", "Ã©") + rest.encode("latin-1"))
+    assert keys_in(path, [], table="t") == ["Ã©".encode()]
 
 
 @pytest.mark.parametrize("declared", ["SQL_ASCII", "UTF8"])

@@ -1,11 +1,13 @@
 """`kvstore put` on a key that has a value: its type and content type, and `--ttl keep`."""
 
+import io
 import time
 from datetime import UTC, datetime
 
 import pytest
 
 import kvstore
+from kvstore.cli.files.transfer import TransferBar
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.records import HEAD_BYTES_MAX
 from kvstore.storage.engine import Table
@@ -91,6 +93,26 @@ def test_bytes_keep_their_content_type(db, tmp_path):
         assert db.get_entry("k").content_type == "text/html"
     put("k", "--content-type", "", stdin=b"x")
     assert db.get_entry("k").content_type == ""
+
+
+@pytest.mark.parametrize(("value", "content_type"), [({"a": 1}, ""), (b"<p>", "text/html")])
+def test_a_type_that_changes_while_a_pipe_is_read_is_kept(db, monkeypatch, value, content_type):
+    class SlowPipe(io.BytesIO):
+        def readinto(self, buffer):
+            db.put("k", value, content_type=content_type)
+            return super().readinto(buffer)
+
+    pipe = io.BufferedReader(SlowPipe(b"new"))
+    monkeypatch.setattr("kvstore.cli.data.read_value", lambda *_, **__: pipe)
+    assert "changed while" in refusal("k", "-")
+    assert db.get("k") == value
+
+
+def test_a_type_that_changes_during_an_upload_is_kept(db, monkeypatch, tmp_path):
+    (tmp_path / "large").write_bytes(bytes(PART_BYTES + 1))
+    monkeypatch.setattr(TransferBar, "advance", lambda *_: db.put("k", {"a": 1}))
+    assert "changed while" in refusal("k", f"@{tmp_path}/large")
+    assert db.get("k") == {"a": 1}
 
 
 def test_a_failed_condition_is_a_conflict_whatever_the_type(db):

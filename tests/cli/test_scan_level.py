@@ -1,8 +1,9 @@
-"""`kvstore scan --separator`."""
+"""`kvstore scan`: `--separator`, and large values."""
 
 import pytest
 
 import kvstore
+from kvstore.cluster.large_values import PART_BYTES
 from tests.support.cluster_processes import command_here
 
 
@@ -39,3 +40,12 @@ def test_an_empty_separator_and_ranges_are_refused(words):
     status, text = scan("--separator", *words)
     assert status == 2
     assert "separator" in text
+
+
+def test_a_pipe_is_told_if_a_table_lacks_a_large_value(db):
+    db.put_many({"big:1": bytes(PART_BYTES + 1), "big:2": "small"})
+    for output in ("table", "wide"):
+        status, said = scan("big:", "-o", output)
+        assert status == 2
+        assert all(text in said for text in ("(1.0MiB)", "small", "1 large value", "kvstore dump"))
+    assert [scan("big:", "-o", output)[0] for output in ("json", "name")] == [0, 0]

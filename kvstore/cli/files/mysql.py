@@ -1,4 +1,4 @@
-"""Split the exports of MySQL and MariaDB into rows and cells.
+r"""Split the exports of MySQL and MariaDB into rows and cells.
 
 ``SELECT ... INTO OUTFILE`` and ``mysql --batch`` put a backslash before a backslash, the delimiter
 and the first character of the line end, wherever a value has them. By default they enclose nothing,
@@ -8,6 +8,9 @@ With ``ENCLOSED BY '"'``, every text is in quotes and every quote in a text has 
 file is CSV with escapes, which `kvstore.cli.files.tables` reads. The two forms differ only where a
 cell begins with a quote. There, a row that only one form can have decides; without such a row, the
 user is asked. Rows are never counted against each other.
+
+``INTO OUTFILE`` writes NULL as ``\N``, but ``mysql --batch`` writes the word NULL, as it does for
+that text. So the word is text if the export also has ``\N``, and otherwise the user is asked.
 """
 
 from __future__ import annotations
@@ -41,6 +44,9 @@ _ESCAPED: Final = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "
 _QUOTED: Final = r'"(?:[^"\\]|\\.|"")*+"'
 _NEVER_ENCLOSED: Final = re.compile(rf"-?[0-9.]*(?:e[-+]?[0-9]+)?|\\N|{NULL}|NULL")
 """Numbers and NULL, which ``OPTIONALLY ENCLOSED BY`` leaves without quotes."""
+_UNCERTAIN_NULL: Final = (
+    "mysql --batch writes NULL and the text 'NULL' alike; add --null-word null or --null-word text"
+)
 
 
 def with_csv_escapes(line: str) -> str:
@@ -141,7 +147,13 @@ class Export:
         return "\r\n" if all(map(self._fits_any_form, with_lf)) else "\n"
 
     def unenclosed_rows(
-        self, lines: Iterator[Line], note: Callable[[str], None], *, is_certain: bool, line_end: str
+        self,
+        lines: Iterator[Line],
+        note: Callable[[str], None],
+        *,
+        is_certain: bool,
+        line_end: str,
+        null_word: str | None,
     ) -> Generator[tuple[int, list[str] | str], None, Iterator[Line]]:
         """Parse a MySQL export, unless it turns out to have quotes around its texts.
 
@@ -152,6 +164,7 @@ class Export:
             note: Called with a remark about a carriage return that is kept.
             is_certain: Whether the user has said that no cells are enclosed.
             line_end: The row terminator, or an empty string to detect it.
+            null_word: What the user has said that the word NULL means: "null" or "text".
 
         Returns:
             The remaining lines, which the caller must parse as enclosed. Empty if all were parsed.
@@ -162,6 +175,7 @@ class Export:
         top, lines = look_ahead(lines, LOOK_AHEAD_LINES)
         line_end = line_end or self.line_end(top)
         has_quote = any(self._opening_quote.search(text or "") for _, text in top)
+        has_null_escape = any(self._has_null_escape(each) for each in _records(top, line_end))
         has_text = False
         is_noted = False
         records = _records(lines, line_end)
@@ -179,8 +193,18 @@ class Export:
             if line_end == "\n" and record.text.endswith("\r") and not is_noted:
                 is_noted = True
                 note(f"the carriage return that ends line {record.lines[-1][0]} is part of a value")
-            yield record.lines[0][0], self._cells(record)
+            has_null_escape = has_null_escape or self._has_null_escape(record)
+            cells = self._cells(record)
+            if isinstance(cells, list) and "NULL" in cells:
+                if null_word == "null":
+                    cells = [NULL if cell == "NULL" else cell for cell in cells]
+                elif null_word is None and not has_null_escape:
+                    cells = _UNCERTAIN_NULL
+            yield record.lines[0][0], cells
         return iter(())
+
+    def _has_null_escape(self, record: Record) -> bool:
+        return "\\N" in record.text and "\\N" in self._split(record.text)
 
     def _rules_out_enclosure(self, top: list[Line], line_end: str) -> bool:
         """Return whether a whole row has a text that no pair of quotes encloses."""

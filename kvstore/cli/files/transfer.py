@@ -30,6 +30,8 @@ from kvstore.errors import BadRequest, SetupError
 from kvstore.system.files import cache_folder
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from kvstore.client import Client
     from kvstore.client.flows import Ttl
     from kvstore.client.outcomes import Entry
@@ -83,8 +85,11 @@ def upload(
     ttl: Ttl = None,
     if_version: str | None = None,
     content_type: str = "",
+    check: Callable[[], None] | None = None,
 ) -> str:
     """Store the content of a file under a key, and return the key's new version.
+
+    ``check`` is called after the file was sent. If it raises, the key stays as it is.
 
     Raises:
         BadRequest: the file cannot be opened or read, or it became shorter during the upload.
@@ -121,6 +126,8 @@ def upload(
                 raise BadRequest(
                     f"{path} became shorter while it was being read; it was not stored"
                 )
+            if check is not None:
+                check()
             target.close()
             remembered.forget()
             return target.version
