@@ -234,7 +234,7 @@ def compare(
                     if name == "backfill":
                         contestant.reset()
             means = [statistics.mean(each[1:]) for each in times]
-            hand, ours, *other = (f"{ms:.3g}" for ms in means)
+            hand, ours, *other = (f"{ms:#.3g}".rstrip(".") for ms in means)
             rows.append([where, name, hand, ours, f"{means[1] / means[0]:.2f}", *(other or [""])])
     return rows
 
@@ -318,6 +318,7 @@ def size(folder: Path, records: int) -> str:
             before_s = time.process_time()
             task(on_progress=lambda _, seen=blocks: seen.append(sys.getallocatedblocks()))
             used_s = time.process_time() - before_s
+            click.echo(f"{name} took {used_s:.0f} s", err=True)
             half = (len(blocks) + 1) // 2
             peaks = [f"{max(part):,}" for part in (blocks[:half], blocks[-half:])]
             rows.append([f"`{name}`", f"{records:,}", f"{used_s:.0f} s", *peaks])
