@@ -2,7 +2,7 @@
 
 `topology.copies` has the rule. The member that handles the join asks all nodes, including the new
 one, about their disks. Unless each of them confirms that it has room, the node joins without more
-copies, and `kvstore status` reports a cluster that is left with one.
+copies, and `kvstore status` reports a cluster that is left with too few.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.common.units import human_time
 from kvstore.node.views.cluster_report import Diagnosis
-from kvstore.node.views.diagnosis.one_copy import one_copy
+from kvstore.node.views.diagnosis.few_copies import one_copy
 from kvstore.node.views.diagnosis.other_clusters import reused_addresses
 from kvstore.node.views.diagnosis.running_nodes import reported_advice
 from kvstore.node.views.diagnosis.wording import join_names, share_of_keys

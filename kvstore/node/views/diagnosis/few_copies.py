@@ -1,14 +1,19 @@
-"""Several nodes that keep one copy of each key, although the operator has not chosen that."""
+"""Fewer than three copies of each key, although the operator has not chosen that."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.limits import REPLICAS_DEFAULT
 from kvstore.node.views.cluster_report import Diagnosis, nodes_by_machine
 
 if TYPE_CHECKING:
     from kvstore.node.views.cluster_report import ClusterReport
+
+_MAKE_THREE: Final = (
+    "check that each disk has room for its share of three copies, and run "
+    f"`kvstore rebalance --copies {REPLICAS_DEFAULT}`"
+)
 
 
 def one_copy(report: ClusterReport, level: str) -> list[Diagnosis]:
@@ -20,8 +25,7 @@ def one_copy(report: ClusterReport, level: str) -> list[Diagnosis]:
     if report.replicas != 1 or report.copies_confirmed or len(nodes) < 2:
         return []
     machines = len(nodes_by_machine(nodes))
-    is_upgrading = len({node.figures.version for node in nodes if node.figures}) > 1
-    if level != ("problem" if machines > 1 and not is_upgrading else "advice"):
+    if level != ("problem" if machines > 1 and not _is_upgrading(report) else "advice"):
         return []
     remedy = f"run `kvstore rebalance --copies {REPLICAS_DEFAULT}`"
     if machines == 2:
@@ -29,7 +33,7 @@ def one_copy(report: ClusterReport, level: str) -> list[Diagnosis]:
     elif len(nodes) == 2:
         remedy = f"add a third node, then {remedy}"
     elif machines > 2:
-        remedy = f"check that each disk has room for its share of three copies, and {remedy}"
+        remedy = _MAKE_THREE
     return [
         Diagnosis(
             "one-copy",
@@ -39,3 +43,25 @@ def one_copy(report: ClusterReport, level: str) -> list[Diagnosis]:
             f"{remedy}. To keep one copy, run `kvstore rebalance --copies 1`",
         )
     ]
+
+
+def two_copies(report: ClusterReport) -> list[Diagnosis]:
+    """Return the problem of a cluster that has the machines for three copies, but keeps two."""
+    if report.replicas != 2 or report.copies_confirmed or _is_upgrading(report):
+        return []
+    machines = len(nodes_by_machine([node for node in report.nodes if not node.leaving]))
+    if machines < REPLICAS_DEFAULT:
+        return []
+    return [
+        Diagnosis(
+            "two-copies",
+            "problem",
+            f"The {machines} machines keep only two copies of each key",
+            "A key needs both of its copies, so the loss of any one machine makes keys unavailable",
+            f"{_MAKE_THREE}. To keep two copies, run `kvstore rebalance --copies 2`",
+        )
+    ]
+
+
+def _is_upgrading(report: ClusterReport) -> bool:
+    return len({node.figures.version for node in report.nodes if node.figures}) > 1
