@@ -8,6 +8,7 @@ from redis.exceptions import ResponseError
 
 from kvstore.cluster.operations import Put
 from kvstore.errors import Unavailable
+from kvstore.node import watching
 from kvstore.redis.storage.records import NOTIFICATION, encode, partition_of, tag_of
 
 pytestmark = pytest.mark.virtual_time
@@ -75,3 +76,13 @@ async def test_a_transaction_whose_messages_are_lost_does_not_succeed(gateways, 
     monkeypatch.setattr(store, "commit", commit_unless_main)
     with pytest.raises(ResponseError, match="may have been carried out"):
         await db.pipeline().set("key", 2).publish("news", "x").execute()
+
+
+async def test_subscribers_do_not_use_up_the_watches_of_programs(gateways, monkeypatch):
+    monkeypatch.setattr(watching, "WATCHES_MAX", 1)
+    db = await gateways.client(await gateways.open())
+    async with db.pubsub() as hearing:
+        await hearing.subscribe("news")
+        assert await hearing.get_message(timeout=60)
+        async with gateways.servers[0].gateway.stores[0].client.watch("{room}") as watch:
+            assert not watch.closed
