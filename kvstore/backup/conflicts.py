@@ -4,6 +4,7 @@
   would mix two states.
 - A saved job must not have the number of another job, now or later. One of them would be lost.
 - The records of a large Redis collection fit only each other, so they are written all or none.
+- A Redis database must keep one layout (``--spread``). Gateways refuse a database that has both.
 
 What a token may not read counts as a conflict. The backup's queues and Redis databases are read
 only if the store has such keys too, or if the restored prefix may select just a part of one.
@@ -12,6 +13,7 @@ only if the store has such keys too, or if the restored prefix may select just a
 from __future__ import annotations
 
 from hashlib import file_digest, sha256
+from itertools import filterfalse, islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.backup.choice import Choice, Mode
@@ -19,14 +21,21 @@ from kvstore.backup.fences import counter_of
 from kvstore.backup.formats.slots import end_of
 from kvstore.backup.formats.values import value_file_name
 from kvstore.backup.protection import JOB, QUEUES, permanent_keys, read_records
-from kvstore.backup.redis_keys import REDIS, database_of, is_part_of_collection, within_partition
+from kvstore.backup.redis_keys import (
+    REDIS,
+    Layout,
+    database_of,
+    is_part_of_collection,
+    layout_of,
+    within_partition,
+)
 from kvstore.client.lowlevel import refuse, run_flow, shown, text_key
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.operations import Code, Failed, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record, expires_at_ms, is_expired, is_manifest
 from kvstore.errors import CorruptValue
-from kvstore.redis.storage.records import HEAD
+from kvstore.redis.storage.records import DATABASES_MAX, HEAD, heads_prefix, prefix_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -49,7 +58,12 @@ def find_conflict(
 ) -> Conflict | None:
     """Return the first reason to refuse a restore. It skips keys that expire by ``now_ms``."""
     search = _Search(reader, client, choice, permanent_keys(folder, client), now_ms)
-    return search.missing_choice() or search.job_conflict() or search.redis_conflict()
+    return (
+        search.missing_choice()
+        or search.job_conflict()
+        or search.layout_conflict()
+        or search.redis_conflict()
+    )
 
 
 class _Search:
@@ -123,6 +137,55 @@ class _Search:
                     )
         return None
 
+    def layout_conflict(self) -> Conflict | None:
+        """Look for a Redis database that has only one layout, and would get only the other."""
+        current = {
+            layout for number in self._selected_databases() for layout in self._layouts_of(number)
+        }
+        if not current:
+            return None
+        saved = {layout_of(key) for records in self._saved(REDIS) for key in records}
+        for layout in sorted(current - saved):
+            if layout.other in saved and layout.other not in current:
+                spread, single = ("store", "backup") if layout.spread else ("backup", "store")
+                prefixes = [_quoted(prefix_of(layout.number, spread=one)) for one in (False, True)]
+                return Conflict(
+                    f"Redis database {layout.number} is spread over all nodes in the {spread}, but "
+                    f"not in the {single}, and no gateway could serve the mixture. Select other "
+                    "keys with --prefix. Or stop the gateways, delete the store's keys with the "
+                    f"prefixes {' and '.join(prefixes)}, repeat the command, and change the "
+                    "gateways' --spread list",
+                    {},
+                )
+        return None
+
+    def _selected_databases(self) -> list[int]:
+        """Return the Redis databases that the restore can write, and that may be in use."""
+        target = self._choice.target
+        covers_both_layouts = database_of(target) is None
+        is_exact = self._choice.mode is Mode.EXACT
+        if covers_both_layouts and (is_exact or not self._may_have_keys(REDIS)):
+            return []
+        return [
+            number
+            for number in range(DATABASES_MAX)
+            if any(_intersection(prefix_of(number, spread=one), target) for one in (False, True))
+        ]
+
+    def _layouts_of(self, number: int) -> set[Layout]:
+        """Return the layouts of the store's keys that stay, as far as the token may read them."""
+        layouts = [Layout(number, spread) for spread in (False, True)]
+        records = [key for layout in layouts for key in layout.records]
+        keys = [key for key, one in run_flow(self._client, read_records, records).items() if one]
+        if not keys:  # release 0.12 stores no record
+            for layout in layouts:
+                prefix = heads_prefix(number, spread=layout.spread)
+                if run_flow(self._client, _may_read, prefix):
+                    keys += islice(filter(layout_of, self._keys(prefix)), 1)
+        if self._choice.mode is Mode.EXACT:
+            keys = [key for key in keys if not key.startswith(self._choice.target)]
+        return {layout for key in keys if (layout := layout_of(key))}
+
     def redis_conflict(self) -> Conflict | None:
         """Look for a large Redis collection of which only some records would be written."""
         choice = self._choice
@@ -182,16 +245,17 @@ class _Search:
 
     def _first_key(self, prefix: bytes) -> bytes | None:
         """Return a key of the store with this prefix, not counting the permanent keys."""
+        return next(filterfalse(self._is_permanent, self._keys(prefix)), None)
+
+    def _keys(self, prefix: bytes) -> Iterator[bytes]:
         cursor = None
         while True:
             page = self._client.scan_page(prefix, limit=1_000, cursor=cursor, values=False)
             for text in page.keys:
-                key = text.encode() if isinstance(text, str) else text
-                if not self._is_permanent(key):
-                    return key
+                yield text.encode() if isinstance(text, str) else text
             cursor = page.cursor
             if cursor is None:
-                return None
+                return
 
     def _saved(self, prefix: bytes) -> Iterator[dict[bytes, bytes]]:
         """Yield the selected records whose keys in the cluster have a prefix, piece by piece."""

@@ -19,7 +19,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec import DecodeError, msgpack
 
 from kvstore.cluster.records import decode_record, is_manifest
-from kvstore.redis.storage.records import DRAFT, HEAD, OWNER, PAGE, Collection, decode_head
+from kvstore.redis.storage.records import (
+    DRAFT,
+    HEAD,
+    LAYOUT,
+    OWNER,
+    PAGE,
+    SINGLE,
+    SPREAD,
+    Collection,
+    decode_head,
+    main_tag_of,
+)
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -29,6 +40,28 @@ REDIS: Final = b"{redis:"
 _DATABASE: Final = re.compile(rb"\{redis:\d+[:}]")
 _KEY: Final = re.compile(rb"(\{redis:[^}]*\})(.)(.*)", re.DOTALL)
 """The groups are the tag of the partition, the kind of record, and its name."""
+_SHOWS_LAYOUT: Final = re.compile(
+    rb"\{redis:(\d+)(:[0-9a-f]{4})?\}(?:%b|%b(%b|%b)\Z)" % (HEAD, LAYOUT, SINGLE, SPREAD)
+)
+"""The key of a head or a layout record. The groups are the database, partition and layout."""
+
+
+class Layout(NamedTuple):
+    """The number of a Redis database, and whether it is spread over all nodes."""
+
+    number: int
+    spread: bool
+
+    @property
+    def other(self) -> Layout:
+        """The same database in the other layout."""
+        return Layout(self.number, not self.spread)
+
+    @property
+    def records(self) -> list[bytes]:
+        """The keys with which a gateway records this layout."""
+        name = LAYOUT + (SPREAD if self.spread else SINGLE)
+        return [main_tag_of(self.number, spread=spread) + name for spread in (False, True)]
 
 
 class Detached(NamedTuple):
@@ -50,6 +83,19 @@ def database_of(key: bytes) -> bytes | None:
     """
     found = _DATABASE.match(key)
     return found[0] if found else None
+
+
+def layout_of(key: bytes) -> Layout | None:
+    """Return the layout that a key gives its database, if it is a head or a layout record.
+
+    >>> layout_of(b"{redis:1:00ff}kcart"), layout_of(b"{redis:1:0000}fsingle")
+    (Layout(number=1, spread=True), Layout(number=1, spread=False))
+    """
+    found = _SHOWS_LAYOUT.match(key)
+    if found is None:
+        return None
+    number, partition, recorded = found.groups()
+    return Layout(int(number), recorded == SPREAD if recorded else bool(partition))
 
 
 def within_partition(prefix: bytes) -> bytes:

@@ -21,16 +21,13 @@ from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.lua.process import Processes
 from kvstore.redis.storage.cursors import CACHED_BYTES_MAX, BoundedCache, Cursors
 from kvstore.redis.storage.key_counts import KeyCounts
-from kvstore.redis.storage.records import HEAD, main_tag_of, tag_of
+from kvstore.redis.storage.records import DATABASES_MAX, HEAD, main_tag_of, tag_of
 from kvstore.redis.storage.store import Store, unless_forbidden
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from kvstore.client.lowlevel import Target
-
-DATABASES_MAX: Final = 16
-"""Number of databases, the same as Redis's default."""
 
 SCRIPTS_MAX: Final = 1_000
 

@@ -25,6 +25,8 @@ from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.records import (
     LAYOUT,
     NOTHING,
+    SINGLE,
+    SPREAD,
     heads_prefix,
     is_head,
     main_tag_of,
@@ -39,8 +41,8 @@ log = get_logger(__name__)
 
 PAGE_KEYS: Final = 1_000
 
-_SINGLE: Final = LAYOUT + b"single"
-_SPREAD: Final = LAYOUT + b"spread"
+_SINGLE: Final = LAYOUT + SINGLE
+_SPREAD: Final = LAYOUT + SPREAD
 
 
 class Layout:

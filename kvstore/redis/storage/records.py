@@ -57,6 +57,12 @@ LOCK: Final = b"l"
 DEMAND: Final = b"w"
 CLOCK: Final = b"c"
 
+SINGLE: Final = b"single"
+SPREAD: Final = b"spread"
+
+DATABASES_MAX: Final = 16
+"""Number of databases, the same as Redis's default."""
+
 ALL: Final = b""
 """Name of the absence record that stands for all keys (see `absences`)."""
 
