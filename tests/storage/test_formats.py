@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.backup.redis_keys import Layout, layout_of
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.replication.transaction_records import DECISIONS, INTENTS
 from kvstore.storage.engine import Table
@@ -73,3 +74,15 @@ def test_a_store_of_format_6_finishes_its_transaction(tmp_path):
     with kvstore.open(directory, timeout=60) as db:
         assert dict(db.scan()) == {"account:ada": 90, "account:bob": 110}
     assert json.loads((directory / "IDENTITY").read_text())["format"] == 6
+
+
+def test_the_choices_of_an_operator_stay(tmp_path):
+    """0.13 made this store with `rebalance --copies 1`, and a gateway with `--spread 1`."""
+    with tarfile.open(STORES / "choices.tar.xz") as archive:
+        archive.extractall(tmp_path, **AS_DATA)
+    with kvstore.open(tmp_path / "choices", timeout=60) as db:
+        keys = {key.encode() for key, _ in db.scan("{redis:")}
+        assert db._driver.transport._node.membership.copies.known() == 1
+    layouts = Layout(0, spread=False), Layout(1, spread=True)
+    assert keys == {key for layout in layouts for key in layout.records}
+    assert {*map(layout_of, keys)} == {*layouts}
