@@ -184,7 +184,7 @@ class _Search:
                     keys += islice(filter(layout_of, self._keys(prefix)), 1)
         if self._choice.mode is Mode.EXACT:
             keys = [key for key in keys if not key.startswith(self._choice.target)]
-        return {layout for key in keys if (layout := layout_of(key))}
+        return set(filter(None, map(layout_of, keys)))
 
     def redis_conflict(self) -> Conflict | None:
         """Look for a large Redis collection of which only some records would be written."""
