@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.client.exchange import Send, TimedOut
-from kvstore.client.transport import socket_connection, sockets
+from kvstore.client.transport import socket_connection, sockets, witnesses
 from kvstore.client.transport.probes import Probes
-from kvstore.cluster.operations import Get
+from kvstore.cluster.operations import Absent, Get
 from kvstore.wire.protocol import Request, Response, RouteQuery
 from tests.support.client_bench import table
 from tests.support.fake_cluster import FakeCluster
@@ -37,6 +37,8 @@ class QuietNode(FakeCluster):
 @pytest.fixture
 def transport(monkeypatch):
     monkeypatch.setattr(socket_connection, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(socket_connection, "OVERDUE_S_MIN", 0.0)
+    monkeypatch.setattr(witnesses, "OVERDUE_S_MIN", 0.0)
     with closing(sockets.SocketTransport(connect_timeout=WAIT_S)) as transport:
         yield transport
 
@@ -67,10 +69,12 @@ def test_a_node_that_stops_answering_probes_is_silent(transport, waits_for_turn)
         assert node.route_queries <= 2
 
 
-def test_a_slow_reply_arrives_and_an_unanswered_probe_stays_out_of_the_pool(transport):
+def test_a_slow_reply_arrives_and_an_unanswered_probe_costs_no_new_connection(transport):
     with QuietNode(table(), table(), REPLY) as node:
         assert ask(transport, node) == REPLY
-        assert transport._pool(node.addresses[0]).idle == []
+        node.rule = None
+        assert ask(transport, node).results == [Absent()]
+        assert node.connections == 1
 
 
 def test_answers_to_probes_do_not_prolong_an_attempt(transport):

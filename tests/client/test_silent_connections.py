@@ -77,7 +77,7 @@ def test_a_connection_that_a_proxy_only_acknowledges_gets_no_second_attempt(
     dropped = []
     monkeypatch.setattr(first, "on_frame", dropped.append)
     assert db.incr("count") == 2
-    assert len(dropped) == 1
+    assert [type(frame) for frame in dropped].count(Request) == 1
     while first in node._open[0]:
         db.get("count")
 
@@ -123,7 +123,7 @@ def with_idle_connections(node, monkeypatch):
         db.put("key", 1)
         with monkeypatch.context() as patch, ThreadPoolExecutor(THREADS) as threads:
             patch.setattr(retry, "ATTEMPT_S", WAIT_S)
-            patch.setattr(retry, "ATTEMPT_S_AFTER_REFUSALS_MAX", WAIT_S)
+            patch.setattr(retry, "LONG_ATTEMPT_S", WAIT_S)
             patch.setattr(fake_cluster._Service, "on_frame", answer_all_threads_together)
             assert list(threads.map(db.get, ["key"] * THREADS)) == [1] * THREADS
         monkeypatch.setattr(SocketConnection, "try_probe", note_probe)

@@ -53,7 +53,8 @@ class ReceivedRequest(NamedTuple):
 
 Fault = Callable[[ReceivedRequest], str | list[Result] | None]
 """None: serve it. "drop": close without serving. "serve-drop": serve, close without answering.
-"silent": serve nothing, answer nothing. A list: answer these results."""
+"silent": serve nothing, answer nothing, and be suspected until the next request. "slow": the same
+without the suspicion. A list: answer these results."""
 
 
 class FakeCluster(DictStore):
@@ -69,6 +70,7 @@ class FakeCluster(DictStore):
         self.cluster_id = "fake-1"
         self.connections = 0
         self.route_queries = 0
+        self.suspected: set[int] = set()
         self._doors: list[asyncio.Server] = []
         self._open: list[set[_Service]] = [set() for _ in range(nodes)]
         self._loop = asyncio.new_event_loop()
@@ -128,7 +130,9 @@ class FakeCluster(DictStore):
 
     def routes(self, frame_id: int = 0) -> Routes:
         nodes = [
-            RouteNode(100 + n, f"n{n}", address, "", "", "alive")
+            RouteNode(
+                100 + n, f"n{n}", address, "", "", "suspect" if n in self.suspected else "alive"
+            )
             for n, address in enumerate(self.addresses)
         ]
         primaries = [slot % self.node_count for slot in range(ROUTE_SLOTS)]
@@ -154,7 +158,8 @@ class FakeCluster(DictStore):
         self.requests.append(noted)
         rule = self.faults.popleft() if self.faults else self.rule
         verdict = rule(noted) if rule is not None else None
-        if verdict in ("drop", "silent"):
+        (self.suspected.add if verdict == "silent" else self.suspected.discard)(node)
+        if verdict in ("drop", "silent", "slow"):
             return str(verdict)
         if isinstance(verdict, list):
             return Response(request.id, verdict, {})
