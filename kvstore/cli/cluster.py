@@ -93,8 +93,8 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
     three nodes. FSYNC is the time of the node's last or running fsync, which makes writes durable.
 
     Key counts marked with `~` or "about" are estimates, and may differ between identical copies.
-    Nodes count in the background, and `kvstore status` waits only 0.3 s for them. The key count of
-    a large slot can be minutes old after a few writes.
+    Nodes count when they are asked. `kvstore status` waits only 0.3 s for them, so ask again later
+    for an exact count. The key count of a large slot can be minutes old after a few writes.
 
     The command waits up to --timeout for the first node's answer. If that answer is an error or
     reports an outage, the other nodes get about two more seconds. --wait polls with a timeout of

@@ -9,7 +9,7 @@ import pytest
 from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.scheduling.digest import RANGE_BYTES
 from kvstore.cluster.scheduling.steps import WHOLE_STEP_MS
-from kvstore.node.views.key_count import SAMPLE_SLOTS, KeyCount
+from kvstore.node.views.key_count import BUSY_US_PER_MS, SAMPLE_SLOTS, KeyCount
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
 from tests.support.cold_store import make_cold
@@ -46,6 +46,10 @@ class CountedSlots:
         slot.sequence += 1
         self.engine.write(self.store.finish_batch())
 
+    def count_all(self) -> None:
+        self.estimate()
+        self.tick()
+
     def tick(self, times: int = 40) -> None:
         for _ in range(times):
             self.now_ms += 250
@@ -66,7 +70,7 @@ def counted() -> CountedSlots:
 
 def test_a_few_changed_slots_are_counted_at_once(counted: CountedSlots) -> None:
     """In a small store nobody ever sees a wrong number."""
-    counted.tick()
+    counted.count_all()
     for number in range(0, SLOTS, 8):
         counted.put(counted.slot(number), KEYS + 1)
     assert counted.estimate() == (SLOTS * KEYS + SLOTS // 8, True)
@@ -98,7 +102,7 @@ def test_the_engines_estimate_is_used_until_a_slot_was_counted(counted: CountedS
 
 
 def test_overwritten_keys_are_not_counted_again(counted: CountedSlots) -> None:
-    counted.tick()
+    counted.count_all()
     for _ in range(100):
         counted.put(counted.slot(3), 1)
     assert counted.estimate() == (SLOTS * KEYS, True)
@@ -107,43 +111,46 @@ def test_overwritten_keys_are_not_counted_again(counted: CountedSlots) -> None:
 
 
 def test_new_keys_are_counted(counted: CountedSlots) -> None:
-    counted.tick()
+    counted.count_all()
     counted.put(counted.slot(3), KEYS + 2)
     counted.tick()
     assert counted.estimate() == (SLOTS * KEYS + 2, True)
 
 
-def test_a_busy_node_counts_only_while_somebody_asks_for_the_number(counted: CountedSlots) -> None:
-    counted.now_ms += 250
-    counted.step(is_idle=False)
-    assert not any(count.keys for count in counted.count._counts)
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_each_request_starts_one_pass(counted: CountedSlots, is_idle: bool) -> None:
+    def keys_counted_in_background() -> int:
+        for _ in range(40):
+            counted.now_ms += 250
+            counted.step(is_idle=is_idle)
+        return sum(count.keys for count in counted.count._counts)
+
+    assert keys_counted_in_background() == 0
     assert counted.estimate() == (SLOTS * KEYS, False)
-    for _ in range(40):
-        counted.now_ms += 250
-        counted.step(is_idle=False)
-    assert counted.estimate() == (SLOTS * KEYS, True)
+    assert keys_counted_in_background() == SLOTS * KEYS
+    counted.put(counted.slot(3), KEYS + 1)
+    assert keys_counted_in_background() == SLOTS * KEYS
+    assert counted.estimate() == (SLOTS * KEYS + 1, True)
 
 
 def test_a_node_that_only_stores_copies_is_busy(counted: CountedSlots) -> None:
     """Its own clients are idle, but it writes for other nodes in every tick."""
-    counted.tick()
-    for _ in range(20):
-        counted.put(counted.slot(3), KEYS + 1)
-        counted.tick(1)
-    assert counted.count._counts[3].keys == KEYS
-    counted.tick()
-    assert counted.estimate() == (SLOTS * KEYS + 1, True)
+    counted.estimate()
+    counted.put(counted.slot(3), KEYS + 1)
+    counted.now_ms += 10
+    counted.count.tick(is_idle=True)
+    assert counted.count._budget_us == 10 * BUSY_US_PER_MS
 
 
 def test_slots_that_left_the_node_are_not_counted(counted: CountedSlots) -> None:
-    counted.tick()
+    counted.count_all()
     counted.slot(1).holds_state = False
     counted.slots[2] = None
     assert counted.estimate() == ((SLOTS - 2) * KEYS, True)
 
 
 def test_a_copy_that_replaces_a_slot_is_counted_again(counted: CountedSlots) -> None:
-    counted.tick()
+    counted.count_all()
     slot = counted.slot(1)
     slot.prefix, slot.sequence = counted.store.prefix(1, 1), 0
     counted.put(slot, 1)
@@ -152,15 +159,16 @@ def test_a_copy_that_replaces_a_slot_is_counted_again(counted: CountedSlots) -> 
 
 
 def test_a_large_slot_is_counted_in_stretches(counted: CountedSlots) -> None:
-    counted.tick()
+    counted.count_all()
     counted.put(counted.slot(0), 100, RANGE_BYTES // 2)
-    assert counted.count.is_behind
     assert counted.estimate()[0] == pytest.approx(SLOTS * KEYS, rel=0.01)
+    assert counted.count.is_behind
     counted.tick()
     assert counted.estimate() == (SLOTS * KEYS + 95, True)
 
 
 def count_until_done(counted: CountedSlots) -> None:
+    counted.estimate()
     while counted.count.is_behind:
         counted.now_ms += 50
         counted.step(is_idle=True)
@@ -178,6 +186,7 @@ def test_a_large_slot_is_counted_again_after_a_rest_or_many_writes(added, is_cou
     count_until_done(counted)
     assert counted.estimate() == (5_000 + added * is_counted_at_once, True)
     counted.tick()
+    count_until_done(counted)
     assert counted.estimate() == (5_000 + added, True)
 
 
@@ -206,7 +215,7 @@ def test_slots_that_change_all_the_time_do_not_keep_the_others_waiting() -> None
 
 
 def test_a_copy_that_was_deleted_to_make_room_has_no_keys(counted: CountedSlots) -> None:
-    counted.tick()
+    counted.count_all()
     slot = counted.slot(3)
     counted.store.drop(slot.prefix)
     slot.is_emptied = True
@@ -219,5 +228,7 @@ def test_a_copy_that_was_deleted_to_make_room_has_no_keys(counted: CountedSlots)
 
 def test_waits_for_the_disk_use_up_the_budget(counted: CountedSlots) -> None:
     make_cold(counted.store, wait_us=25_000)
+    counted.estimate()
+    before_us = counted.store.waited_us()
     counted.tick()
-    assert 0 < counted.store.waited_us() <= 1_000 * counted.now_ms / 20
+    assert 0 < counted.store.waited_us() - before_us <= 1_000 * counted.now_ms / 20
