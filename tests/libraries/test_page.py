@@ -28,3 +28,14 @@ def test_the_training_loop_resumes_exactly(cluster, db):
     run([loop], cluster, resumed)
     assert resumed["done"] == 80
     assert torch.equal(resumed["model"].weight, weights)
+
+
+def test_the_workers_of_a_data_loader_read_every_vector(cluster, db):
+    import torch
+
+    _, _, section = (ROOT / "docs/use/training.md").read_text().partition("## Vectors")
+    smaller = section.replace("200_000", "1_000").replace("200000", "1000")
+    names = {"__name__": "__main__"}
+    run([next(BLOCK.finditer(smaller))], cluster, names)
+    rows = torch.cat([*names["loader"]])
+    assert sorted(rows.tolist()) == sorted(names["vectors"].tolist())
