@@ -70,8 +70,6 @@ class ClockVote:
         """The first reading of each clock since the last jump. So drift adds up to a jump."""
         self._abstainers: set[NodeId] = set()
         """The nodes of release 0.12, which do not tell their time."""
-        self._has_heard_majority = False
-        """Stays true when machines join, which may never answer."""
         self._middle: tuple[int, int] | None = None
         """The two middle offsets when the time was last known."""
         self._latest = 0
@@ -93,7 +91,7 @@ class ClockVote:
     def restart(self, now_ms: int, own_ms: int) -> None:
         """Void all readings, and wait for new ones."""
         self._offsets = {self._me: own_ms - now_ms}
-        self._has_heard_majority = False
+        self.is_known = False
         self._waits_until_ms = now_ms + ROUND_TRIP_MS_MAX
         self.must_ask = True
         self._count()
@@ -120,7 +118,7 @@ class ClockVote:
             if not is_ahead and not is_behind:
                 return
             self.restart(now_ms, own_ms)
-        if asked_ms is not None and now_ms - asked_ms <= ROUND_TRIP_MS_MAX:
+        if asked_ms is not None and 0 <= now_ms - asked_ms <= ROUND_TRIP_MS_MAX:
             self._abstainers.discard(node)
             self._offsets[node] = unix_ms - (asked_ms + now_ms) // 2
             self._count()
@@ -128,9 +126,10 @@ class ClockVote:
     def _count(self) -> None:
         machines = {n: name for n, name in self._machines.items() if n not in self._abstainers}
         cast, voters = votes(self._offsets, machines)
-        self._has_heard_majority |= 2 * len(cast) > voters
         early, late = median_low(cast), median_high(cast)
-        self.is_known = self._has_heard_majority and late - early <= DISAGREEMENT_MS
+        # A known time stays known when machines join, which may never answer.
+        has_majority = self.is_known or 2 * len(cast) > voters
+        self.is_known = has_majority and late - early <= DISAGREEMENT_MS
         if self.is_known:
             self._middle = early, late
         self._latest = max(*cast, *(self._middle or cast))

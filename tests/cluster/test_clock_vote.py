@@ -104,6 +104,23 @@ def test_answers_that_waited_while_the_node_was_frozen_do_not_count():
     assert (node.error, node.ttl_error) == (0, 0)
 
 
+def test_an_answer_to_a_question_from_before_a_reboot_does_not_count():
+    node = Voter("ab")
+    node.vote.note(1, node.clock(1), node.now + 8_000, node.now, node.clock(0))
+    assert node.error is None
+
+
+@pytest.mark.parametrize("is_downgraded", [False, True])
+def test_a_wrong_clock_does_not_win_when_the_only_other_reading_goes(is_downgraded):
+    node = Voter("abc", own_error=DAY_MS)
+    node.hear(1)
+    if is_downgraded:
+        node.vote.note(1, None, node.now, node.now, node.clock(0))
+    else:
+        node.vote.set_members({0: "a", 2: "c"}, node.now, node.clock(0))
+    assert node.error is None
+
+
 def test_readings_from_before_a_pause_of_both_clocks_do_not_outvote_a_new_one():
     node = Voter("abc")
     node.hear(1, 2)
