@@ -49,7 +49,7 @@ STALLED_MS = 10_000
 def is_old_delete(entry: LogEntry, unix_ms: int, age_ms: int) -> bool:
     """Return whether an entry may have deleted a key at least ``age_ms`` ago.
 
-    A time far in the future counts as old. Otherwise a wrong clock could keep a key for ever.
+    That includes a delete without a date, or with one far in the future.
     """
     has_deleted = bool(entry.keys if entry.deleted is None else entry.deleted)
     return has_deleted and abs(unix_ms - entry.deleted_ms) >= age_ms
@@ -78,12 +78,14 @@ class _Search:
         end: The slot's position when the search began. Later entries are not searched.
         searched_to: The last sequence that was searched.
         last_delete: The sequence of the last old delete that was found; 0 for none.
+        last_undated: The sequence of the last delete whose age is unknown; 0 for none.
         resend_at_ms: Until when the last request counts as unanswered.
     """
 
     end: Position
     searched_to: int = 0
     last_delete: int = 0
+    last_undated: int = 0
     resend_at_ms: int = 0
 
 
@@ -97,12 +99,21 @@ class Erasure:
         """The unfinished slots. The one with the newest request is last."""
         self._progress_ms = 0
         self._room_bytes = 0
+        self._noted: dict[int, Position] = {}
+        """The positions of the slots at `_noted_ms`."""
+        self._noted_ms: int | None = None
+        self._aged: dict[int, Position] = {}
+        """Positions that the slots had at least the age limit ago, by the monotonic clock."""
+        self.has_clients = True
+        """False while a closed store is compacted. An undated delete then counts as old."""
         self.capable: set[NodeId] = {ctx.me}
         """The nodes that are known to run release 0.13 or later."""
         self.failed_slots = 0
         """The number of logs that may have kept old deletes in the last erasure."""
         self.blocked_by: set[NodeId] = set()
         """The members and learners of those slots that are not `capable`."""
+        self.undated_slots = 0
+        """The number of logs that have kept deletes of unknown age in the last erasure."""
 
     @property
     def is_running(self) -> bool:
@@ -119,12 +130,17 @@ class Erasure:
         self._progress_ms = self._ctx.now_ms
         self.failed_slots = 0
         self.blocked_by = set()
+        self.undated_slots = 0
 
     def tick(self) -> None:
         """Do a bounded step of a running erasure."""
+        now_ms = self._ctx.now_ms
+        age_ms = self._ctx.retention.age_ms_max
+        if age_ms and (self._noted_ms is None or now_ms - self._noted_ms >= age_ms):
+            self._aged, self._noted_ms = self._noted, now_ms
+            self._noted = {slot.number: slot.position for slot in self._slots if slot is not None}
         if not self._searches:
             return
-        now_ms = self._ctx.now_ms
         self._room_bytes = SEARCHED_BYTES_MAX
         due = [slot for number in [*self._searches] if (slot := self._advance(number)) is not None]
         unanswered = sum(search.resend_at_ms > now_ms for search in self._searches.values())
@@ -153,6 +169,7 @@ class Erasure:
         if search.searched_to < search.end.sequence:
             return None
         if search.last_delete < slot.log_begin:
+            self.undated_slots += search.last_undated >= slot.log_begin
             self._end(number)
         elif older := set(slot.config.everyone) - self.capable:
             self.blocked_by |= older
@@ -167,11 +184,25 @@ class Erasure:
         while search.searched_to < search.end.sequence and self._room_bytes > 0:
             page = log_page(slot, search.searched_to, ctx.store, key_log.LOG_PAGE_BYTES)
             for sequence, raw in page:
-                if is_old_delete(decode_entry(raw), ctx.unix_ms, ctx.retention.age_ms_max):
+                entry = decode_entry(raw)
+                if not is_old_delete(entry, ctx.unix_ms, ctx.retention.age_ms_max):
+                    continue
+                if 0 < entry.deleted_ms <= ctx.unix_ms or self._has_aged(slot, sequence, entry):
                     search.last_delete = sequence
+                else:
+                    search.last_undated = sequence
             search.searched_to = page[-1][0] if page else search.end.sequence
             self._room_bytes -= LOG_READ_BYTES + sum([len(raw) for _, raw in page])
             self._progress_ms = ctx.now_ms
+
+    def _has_aged(self, slot: Slot, sequence: int, entry: LogEntry) -> bool:
+        """Return whether an entry is old whatever its date, so that R5 no longer needs it."""
+        if not self.has_clients or not self._ctx.retention.age_ms_max:
+            return True
+        if (aged := self._aged.get(slot.number)) is None:
+            return False
+        ballot = entry.ballot_round, entry.ballot_node  # R11 may have replaced the noted entry
+        return sequence <= aged.sequence and ballot <= aged.established
 
     def _primary_of(self, slot: Slot) -> NodeId | None:
         return self._ctx.me if slot.serving is not None else self._ctx.leaders.of(slot.number)

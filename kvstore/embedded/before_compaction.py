@@ -84,6 +84,7 @@ class _StoreWithoutClients(EmbeddedNode):
     async def erase(self) -> str | None:
         """Let the node erase for a moment; return None, or the result of `Compactions.erase`."""
         if self._erasure is None:
+            self.node.table.key_logs.erasure.has_clients = False
             self._erasure = start_awaited(self.node.compactions.erase())
         done, _ = await asyncio.wait([self._erasure], timeout=_POLL_S)
         return self._erasure.result() if done else None

@@ -102,4 +102,10 @@ class Compactions:
                 " does not know the time; run the command again when `kvstore status` shows no"
                 " problems"
             )
+        if erasure.undated_slots:
+            return (
+                "their age is unknown, because they were deleted under release 0.12 or a wrong"
+                " clock; run the command again after twice --key-log-minutes (20 minutes by"
+                " default)"
+            )
         return ""

@@ -218,3 +218,35 @@ def test_r50_nothing_is_erased_while_two_clocks_disagree(c, monkeypatch):
     monkeypatch.setattr(SlotTable, "set_time", disagreeing)
     assert erase(c, 1).failed_slots == 1
     assert b"recent" in logged_keys(c, 1)
+
+
+@pytest.mark.parametrize(
+    ("is_known", "error_ms"), [(False, 10 * AGE_MS), (False, -AGE_MS), (True, 10 * AGE_MS)]
+)
+def test_r5_a_wrongly_dated_delete_is_old_only_after_the_node_has_held_it(
+    c, is_known, error_ms, monkeypatch
+):
+    set_time = SlotTable.set_time
+
+    def wrong(table, now_ms, unix_ms):
+        set_time(table, now_ms, (unix_ms + error_ms) * is_known, unix_ms + error_ms)
+
+    first = c.incr(1, b"n", seen=b"")
+    c.put(1, b"recent", 1)
+    with monkeypatch.context() as meanwhile:
+        meanwhile.setattr(SlotTable, "set_time", wrong)
+        c.pass_time(1)
+        c.delete(1, b"recent")
+        c.settle()
+    erasure = erase(c, 2)
+    c.retry(1, first)
+    c.settle()
+    assert c.value(1, b"n") == 1
+    assert logged_keys(c, 2) == {b"n", b"recent"}
+    assert erasure.undated_slots == 1
+
+    for _ in range(2):
+        c.pass_time(AGE_MS)
+        c.settle()
+    assert erase(c, 2).undated_slots == 0
+    assert not logged_keys(c, 2)
