@@ -132,6 +132,7 @@ class Script:
                 seed=tx.seed,
                 now_ms=tx.now_ms,
                 now_us=self._processes.next_us(tx.now_ms),
+                is_time_known=tx.is_time_known,
                 run_s_max=SPECULATIVE_RUN_S_MAX if tx.missed else RUN_S_MAX,
             )
             self._run(tx, job)

@@ -93,6 +93,7 @@ class ModelStore:
         self._latency = latency
         self.fault_rate = 0.0
         self.clock = self
+        self.is_known = True
 
     def now_ms(self):
         return int(time.time() * 1_000)

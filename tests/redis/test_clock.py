@@ -11,6 +11,7 @@ from redis.exceptions import ResponseError
 from kvstore.client import AsyncClient
 from kvstore.errors import Unavailable
 from kvstore.node.clock import SystemClock
+from kvstore.node.cluster_clock import ClusterClock
 from kvstore.redis.storage import clock
 from kvstore.redis.storage.clock import Clock
 from kvstore.redis.storage.records import tag_of
@@ -84,3 +85,21 @@ async def test_commands_fail_until_the_first_measurement_succeeds(gateways, monk
             await redis.set("lock", "early", nx=True, ex=60)
     assert await redis.set("lock", "first", nx=True, ex=60)
     assert not await redis.set("lock", "second", nx=True, ex=60)
+
+
+@pytest.mark.long
+async def test_no_deadline_deletes_a_key_while_two_clocks_disagree(gateways, monkeypatch):
+    def disagreeing(self, _now_ms):
+        return 0, self.own.unix_ms() + 86_400_000, False
+
+    monkeypatch.setattr(ClusterClock, "read", disagreeing)
+    monkeypatch.setattr(ClusterClock, "expiry_ms", lambda _: 0)
+    redis = await gateways.client(await gateways.open())
+    soon = int(time.time()) + 3_600
+    await redis.mset(dict.fromkeys("abcde", 1))
+    await redis.expireat("a", soon)
+    await redis.set("b", 2, exat=soon)
+    await redis.eval("return redis.call('EXPIREAT', KEYS[1], ARGV[1])", 1, "c", soon)
+    await redis.expire("d", 0)
+    await redis.pexpireat("e", 1)
+    assert [await redis.exists(name) for name in "abcde"] == [1, 1, 1, 0, 0]

@@ -94,7 +94,7 @@ def _expire(name: str, unit_ms: int, *, absolute: bool) -> Callable[..., bool]:
             or (only_earlier and old and at >= old)
         ):
             return False
-        if at <= tx.now_ms:
+        if given <= 0 or tx.has_passed(at):
             tx.delete(key)
         else:
             tx.put(key, Head(head.value, at))

@@ -81,7 +81,7 @@ def store(tx: Transaction, name: bytes, value: bytes, expires_at_ms: int = 0) ->
 
 def _store_until(tx: Transaction, name: bytes, value: bytes, expires_at_ms: int | None) -> None:
     """Store a string with an optional expiry time. If that time has passed, delete the key."""
-    if expires_at_ms is None or expires_at_ms > tx.now_ms:
+    if expires_at_ms is None or not tx.has_passed(expires_at_ms):
         store(tx, name, value, expires_at_ms or 0)
     elif tx.find(name) is not None:
         tx.delete(name)

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from collections import deque
     from collections.abc import Iterator
 
+    from kvstore.redis.storage.clock import Clock
+
 log = get_logger(__name__)
 
 GROUP_WRITES_MAX: Final = 256
@@ -96,12 +98,13 @@ class Group:
         result = None if self.sole_unit is None else self._results.get(self.sole_unit)
         return result if isinstance(result, ScriptPending) else None
 
-    def run(self, now_ms: int) -> Missing | None:
+    def run(self, clock: Clock) -> Missing | None:
         """Execute a group of queued commands against the gateway's cache, without committing.
 
         Returns the records that the commands need and the cache lacks, or None if there are none.
         """
-        self.tx = Transaction(self._cache, now_ms)
+        self.tx = Transaction(self._cache, clock.now_ms())
+        self.tx.is_time_known = clock.is_known
         self._results = {}
         self._bytes = 0
         self.left = set()

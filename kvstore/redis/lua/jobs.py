@@ -51,6 +51,7 @@ class Job(NamedTuple):
     seed: int
     now_ms: int
     now_us: int
+    is_time_known: bool
     run_s_max: float
     """Time limit of the run."""
 

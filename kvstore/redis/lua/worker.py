@@ -111,6 +111,7 @@ class Worker:
         self._unknown_keys = 0
         cache = CacheView({}, self._pages, self._listeners, cursors=GatewayCursors(self._ask))
         tx = Transaction(cache, job.now_ms)
+        tx.is_time_known = job.is_time_known
         self._tx = tx
         self._learn(job.state)
         answer = b""

@@ -51,6 +51,8 @@ class Clock:
         """The nodes' clock minus our monotonic clock; at first estimated from our wall clock."""
         self._own_offset_us: int | None = None
         """Our wall clock minus our monotonic clock at the last measurement; None before one."""
+        self.is_known = False
+        """Whether the estimate is of a time that the nodes knew. If not, it may be far ahead."""
         self._fresh_until = 0.0
         self._measuring: asyncio.Task[KVError | None] | None = None
 
@@ -91,7 +93,7 @@ class Clock:
         try:
             told_us = await self._told_offset_us()
             if told_us is not None and is_void:
-                self._offset_us = told_us
+                self._offset_us, self.is_known = told_us, True
             # R50: while the time is unknown, a time to live may count from a clock that is ahead.
             for _ in range(SAMPLES if told_us is not None or is_first else 0):
                 begin_us = _monotonic_us()
@@ -105,7 +107,7 @@ class Clock:
             if is_void and not offsets_us and _is_outage(error):
                 return error
         if offsets_us:
-            self._offset_us = min(offsets_us)
+            self._offset_us, self.is_known = min(offsets_us), told_us is not None
         self._own_offset_us = own_us
         self._fresh_until = time.monotonic() + MEASURE_INTERVAL_S
         return None

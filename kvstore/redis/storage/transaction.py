@@ -40,6 +40,9 @@ RECORD_BYTES: Final = 400
 UNKNOWN: Final = Head(b"")
 """Sentinel returned in place of the head of a key that is not cached."""
 
+_LONG_AGO_MS: Final = 10**12
+"""A Unix time in 2001, which has passed whatever the clocks say."""
+
 
 class CacheView:
     """The cached data that Redis commands run against, so that they never wait for I/O.
@@ -126,6 +129,8 @@ class Transaction:
         self.seed: Final = seed
         self.cache: Final = cache
         self.now_ms: Final = now_ms
+        self.is_time_known: bool = outer is None or outer.is_time_known
+        """False if `now_ms` may be from a clock that is ahead (rule 50)."""
         self.begun_ms = now_ms
         """When the command ran for the first time."""
         self.outer: Final = outer
@@ -145,6 +150,10 @@ class Transaction:
         """The absence records in the read set."""
         self.missed: list[Missing] = [] if outer is None else outer.missed
         """All cache misses, including those whose exception a command has caught."""
+
+    def has_passed(self, at_ms: int) -> bool:
+        """Return whether an expiry time has certainly passed. If not, the nodes will judge it."""
+        return at_ms <= (self.now_ms if self.is_time_known else _LONG_AGO_MS)
 
     def inner(self, seed: int) -> Transaction:
         """Begin a nested transaction, whose writes are discarded unless it is passed to `merge`.
