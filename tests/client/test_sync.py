@@ -232,7 +232,8 @@ def test_a_forked_child_keeps_no_connection_open(cluster: FakeCluster, db: Clien
 
     def find_connections():
         objects = [each for each in gc.get_objects() if isinstance(each, sockets.SocketConnection)]
-        connections.extend(each for each in objects if each.sock.fileno() != -1)
+        ours = [each for each in objects if each.address in cluster.addresses]
+        connections.extend(each for each in ours if each.sock.fileno() != -1)
         return connections
 
     db.get("k")

@@ -25,6 +25,8 @@ async def test_addresses_that_the_cluster_names_get_no_token_in_clear_text(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(node_harness, "HOST", NAMED)
+    settings = node_harness.HttpSettings(cors_origins=("http://node.example",))
+    monkeypatch.setattr(node_harness, "HttpSettings", lambda: settings)
     async with node_harness.running() as harness:
         shown: list[str] = []
         guard = harness.node.security.guard

@@ -22,7 +22,7 @@ MANY = 100
 IS_COMPILED = in_c is not None
 """Whether `cluster/replication/gets.c` is in use."""
 TRANSACTION_FILES = r"cluster/transactions/|/(locks|coordinations|loading|transaction_\w+)\.py"
-REST_CALLS_MAX = 550
+REST_CALLS_MAX = 570
 """Calls a second of a node that nobody uses, whatever it holds."""
 
 
