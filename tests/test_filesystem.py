@@ -129,6 +129,18 @@ def test_a_file_that_is_too_large_is_refused_at_the_beginning(
     assert not fs.exists("huge")
 
 
+def test_files_follow_a_change_of_the_environment(
+    fs: KVFileSystem, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVSTORE_URL", "kv://127.0.0.1:1")
+    earlier = fsspec.filesystem("kv")
+    monkeypatch.setenv("KVSTORE_URL", url)
+    assert fsspec.filesystem("kv") is not earlier
+    with fsspec.open("kv://a", "wb") as file:
+        file.write(b"here")
+    assert fs.cat_file("a") == b"here"
+
+
 def test_details_tell_whether_a_file_has_changed(fs: KVFileSystem) -> None:
     def details() -> list[Any]:
         info = fs.info("a")

@@ -178,10 +178,8 @@ def test_a_model_under_the_former_spelling_of_its_name_goes_on(models):
 @of_0_12
 def test_training_resumes_from_the_newest_checkpoint(url, monkeypatch):
     torch = pytest.importorskip("torch")
-    from kvstore.filesystem import KVFileSystem
     from kvstore.torch.checkpoints import Checkpoints
 
-    monkeypatch.setattr(KVFileSystem, "cachable", False)  # other tests use another cluster
     monkeypatch.setenv("KVSTORE_URL", url)
     checkpoints, state = Checkpoints("kv://runs/7"), {"weights": torch.zeros(3)}
     assert checkpoints.steps() == [20, 30]
