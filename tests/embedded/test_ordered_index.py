@@ -67,7 +67,7 @@ def truth(template):
 
 
 def status_of(path):
-    return command_here("status", url=f"kv+file://{path}").stdout
+    return command_here("status", url=f"kv+file://{path}?durability=os").stdout
 
 
 @pytest.mark.parametrize("value", [None, 0, "false"])

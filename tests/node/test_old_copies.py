@@ -17,6 +17,7 @@ from kvstore.node.membership.old_copies import OldCopies, OldCopy
 from kvstore.storage.memory import MemoryEngine
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, Welcome
+from kvstore.wire.releases import THIS_RELEASE
 from tests.support.cluster_harness import running_cluster
 from tests.support.disks import copy_open_store
 from tests.support.waiting import until
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from tests.support.cluster_harness import Cluster, Site
+    from kvstore.wire.releases import THIS_RELEASE
+from tests.support.cluster_harness import Cluster, Site
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_time]
 
@@ -178,7 +180,15 @@ async def test_a_blocking_client_leaves_a_node_when_it_learns_that_it_was_given_
         with connect(f"kv://{site.address}", timeout=20) as db, db.watch("k") as watch:
             db.put("k", "before")
             assert next(watch).value == "before"
-            welcome = Welcome(PROTOCOL_VERSION, "", "", 1, "survivor", given_up=[site.member.id])
+            welcome = Welcome(
+                PROTOCOL_VERSION,
+                "",
+                "",
+                1,
+                "survivor",
+                given_up=[site.member.id],
+                release=THIS_RELEASE,
+            )
             db._driver.transport._greet("survivor:1").feed(encode_frame(welcome))
             with connect(f"kv://{site.address}", timeout=20) as stranger:
                 stranger.put("k", "lost")
