@@ -20,6 +20,7 @@ import kvstore
 from kvstore.client.core import Unsettled
 from kvstore.cluster.operations import Code, Failed
 from kvstore.http.problems import failure
+from kvstore.node.views.history import START_GRACE_MS
 from scripts.common.browser import CHROMIUM, running_browser
 from tests.support.local_up import up
 from tests.support.waiting import wait_for
@@ -648,6 +649,8 @@ def test_a_failure_and_a_move_are_seen(page: Page, local: Up) -> None:
     """A node is killed and started, and another one joins, all with the page's buttons."""
     verdict = page.locator("#verdict")
     expect(verdict).to_have_text(re.compile("Healthy: 3 nodes, .* 3 copies of each"))
+    uptime_ms = "async () => (await (await fetch('/v1/cluster/node')).json()).uptime_ms"
+    wait_for(lambda: page.evaluate(uptime_ms) > START_GRACE_MS + 1_000, "nodes record events")
     page.get_by_role("button", name="kill n2").click()
     expect(verdict).to_contain_text("n2")
     expect(page.locator("#nodes")).to_contain_text("dead for")
