@@ -42,7 +42,8 @@ RECOVERY_S_MAX = 60.0
 
 MODULES_OF_COMMANDS = (
     *PRELOADED,
-    *(f"kvstore.cli.{name}" for name in ("backup", "restore", "files.load", "files.dump")),
+    *(f"kvstore.cli.{name}" for name in ("backups.backup", "backups.restore")),
+    *(f"kvstore.cli.files.{name}" for name in ("load", "dump")),
     "structlog",
 )
 
