@@ -27,6 +27,9 @@ pytestmark = pytest.mark.long
 
 KEYS = tuple(b"key-%d" % n for n in range(7))
 
+WHOLE_LOG = 1_000_000
+"""With pages of this size, a copy gets to its records soon enough for writes to meet it there."""
+
 
 @pytest.fixture(autouse=True)
 def everything_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,12 +37,16 @@ def everything_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "PAGE_BYTES", 1)
     monkeypatch.setattr(key_log, "LOG_PAGE_BYTES", 1)
     monkeypatch.setattr(retention, "SLOT_ENTRIES_MAX", 1)
+    monkeypatch.setattr(retention, "BUDGET_BYTES_DEFAULT", 0)  # so that ticks trim the logs too
     monkeypatch.setattr(random_walk, "KEYS", KEYS)
 
 
-@pytest.mark.parametrize("log_entries", [1, 3])
+@pytest.mark.parametrize(("log_entries", "log_page_bytes"), [(1, WHOLE_LOG), (3, 1)])
 @pytest.mark.parametrize("seeds", chunks(40, size=10, quick=10))
-def test_copies_end_equal_whatever_happens_meanwhile(seeds, log_entries, monkeypatch):
+def test_copies_end_equal_whatever_happens_meanwhile(
+    seeds, log_entries, log_page_bytes, monkeypatch
+):
+    monkeypatch.setattr(key_log, "LOG_PAGE_BYTES", log_page_bytes)
     monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", log_entries)
     for seed in seeds:
         World(seed, steps=700).run()
@@ -55,6 +62,7 @@ def test_the_walk_notices_an_accept_that_does_not_reach_the_copy(
             writes.apply(copy.content, msgspec.structs.replace(accept, changes=[]), ctx)
 
     monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 1)
+    monkeypatch.setattr(key_log, "LOG_PAGE_BYTES", WHOLE_LOG)
     monkeypatch.setattr(writes, "follow", follow)
     with pytest.raises(AssertionError):
         walk_many(400)

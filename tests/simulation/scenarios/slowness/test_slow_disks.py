@@ -52,9 +52,9 @@ def test_an_election_with_a_fixed_time_is_noticed(monkeypatch):
 
 def test_a_slow_voter_that_sends_no_reports_gets_more_time(monkeypatch):
     planted_elections.timers_ignore_fsyncs(monkeypatch)
-    assert fails_over_within(40, 0.001, 2)
+    assert fails_over_within(90, 0.001, 2)
     planted_elections.election_time_does_not_grow(monkeypatch)
-    assert not fails_over_within(40, 0.001, 2)
+    assert not fails_over_within(90, 0.001, 2)
 
 
 @pytest.mark.parametrize("sync_s", [0.6, 5])
