@@ -112,7 +112,6 @@ _PUTS_ON_THREE: Final = replace(_PUTS, nodes=3)
 _BATCHES: Final = Case("batches", tasks=32, keys_per_call=20)
 _BATCHES_ON_THREE: Final = replace(_BATCHES, nodes=3)
 _HTTP: Final = Case("HTTP puts", tasks=64)
-_THREADS: Final = Case("blocking puts", tasks=768, clients=48, nodes=3)
 _BURSTS: Final = [Case("puts", burst=5_000), Case("puts", burst=20_000, cpu_share=None)]
 
 _PLOTTED: Final = _PUTS.times(0.25, 0.5, 1, 2, 5)
@@ -138,6 +137,6 @@ PARTS: Final = {
     "slow-disk": Part([Case("puts", rate=8_000, cpu_share=None)]),
     "three-node-batches": Part([_BATCHES_ON_THREE, *_BATCHES_ON_THREE.times(5)]),
     "http": Part([_HTTP, *_HTTP.times(5)]),
-    "threads": Part([_THREADS, *_THREADS.times(2, 5)]),
+    "threads": Part([Case("blocking puts", tasks=768, clients=48, nodes=3)]),
     "mixtures": Part(MIXTURES, runs=5),
 }
