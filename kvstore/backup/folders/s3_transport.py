@@ -16,6 +16,7 @@ import copy
 import io
 import os
 import socket
+import sys
 import time
 from concurrent.futures import wait
 from contextlib import closing, suppress
@@ -137,8 +138,9 @@ class Transport:
 
 def _socket_options() -> list[tuple[int, int, int]]:
     options: list[tuple[int, int, int]] = [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
-    with suppress(AttributeError, OSError), socket.socket() as probe:  # not every system has this
-        short_queue = (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BLOCK_BYTES)
-        probe.setsockopt(*short_queue)
-        options.append(short_queue)
+    if sys.platform != "win32":
+        with suppress(AttributeError, OSError), socket.socket() as probe:  # some systems lack it
+            short_queue = (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BLOCK_BYTES)
+            probe.setsockopt(*short_queue)
+            options.append(short_queue)
     return options

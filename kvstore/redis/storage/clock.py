@@ -90,6 +90,7 @@ class Clock:
         own_us = _own_offset_us()
         is_first = self._own_offset_us is None
         offsets_us = []
+        told_us = None
         try:
             told_us = await self._told_offset_us()
             if told_us is not None and is_void:
