@@ -32,12 +32,7 @@ def project(tmp_path):
         "locks/uv.lock",
     ):
         shutil.copy(ROOT / name, folder / name)
-    for name in (
-        "locks/build.lock",
-        "pyproject.toml",
-        "kvstore/__init__.py",
-        "cluster/replication/gets.c",
-    ):
+    for name in ("locks/build.lock", "pyproject.toml", "kvstore/__init__.py"):
         (folder / name).touch()
     return folder
 

@@ -6,8 +6,6 @@ DIR/packages, one folder for each kind of machine.
 
 from __future__ import annotations
 
-import os
-import platform
 import re
 import shutil
 import subprocess
@@ -30,11 +28,6 @@ class Kind(NamedTuple):
     processor: str
     glibc: str
 
-    @classmethod
-    def here(cls) -> Kind:
-        major, minor, _ = platform.python_version_tuple()
-        return cls(f"{major}.{minor}", platform.machine(), platform.libc_ver()[1])
-
 
 class Packages:
     """The packages of this checkout's release, which is built once."""
@@ -42,7 +35,7 @@ class Packages:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._lock = Lock()
-        self._own = _build(folder / "ringkv", {})
+        self._own = _build(folder / "ringkv")
         self.release = self._own.name.split("-")[1]
         """The release's number."""
 
@@ -65,19 +58,13 @@ class Packages:
             _pip("download", *options, "--require-hashes", "-r", str(incomplete))
             _pip("download", *options, "pip")
             incomplete.rename(lock)
-        return [self._wheel(kind), *sorted(folder.glob("*.whl"))]
-
-    def _wheel(self, kind: Kind) -> Path:
-        """Return ringkv's wheel: with its functions in C if this machine can compile them."""
-        if kind[:2] == Kind.here()[:2]:
-            return self._own
-        return _build(self._folder / "ringkv-without-c", {"HATCH_BUILD_NO_HOOKS": "true"})
+        return [self._own, *sorted(folder.glob("*.whl"))]
 
 
-def _build(folder: Path, environment: dict[str, str]) -> Path:
+def _build(folder: Path) -> Path:
     shutil.rmtree(folder, ignore_errors=True)
     ready = ["--no-build-isolation"] if find_spec("hatchling") else []
-    _pip("wheel", "--no-deps", *ready, "--wheel-dir", str(folder), str(ROOT), **environment)
+    _pip("wheel", "--no-deps", *ready, "--wheel-dir", str(folder), str(ROOT))
     (wheel,) = folder.glob("*.whl")
     return wheel
 
@@ -91,10 +78,9 @@ def _platform(kind: Kind) -> list[str]:
     return ["--implementation", "cp", "--python-version", kind.python, *options]
 
 
-def _pip(*arguments: str, **environment: str) -> None:
+def _pip(*arguments: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "pip", "--disable-pip-version-check", *arguments],
-        env=os.environ | environment,
         capture_output=True,
         text=True,
         check=False,

@@ -20,8 +20,12 @@ from typing import Final
 import click
 import msgspec
 
-from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, number_of, source_of
+from scripts.common.earlier_release import (
+    CHECKOUT,
+    LAST_RELEASE,
+    installed_source_of,
+    number_of,
+)
 from scripts.common.loops import PhaseFailed
 from scripts.common.page import page_option
 from scripts.common.runner import measuring
@@ -117,8 +121,7 @@ def _check_machine(cases: list[Case]) -> None:
 
 @cache
 def _source(release: str, directory: Path) -> dict[str, Path]:
-    source = source_of(release, directory / release)
-    compile_gets(source)
+    source = installed_source_of(release, directory / release)
     return {number_of(source): source}
 
 

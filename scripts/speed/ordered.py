@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 import kvstore
-from scripts.build_gets import compile_gets
 from scripts.common.cluster import CLIENT_TIMEOUT_S
-from scripts.common.earlier_release import CHECKOUT, RELEASE_0_11, source_of
+from scripts.common.earlier_release import CHECKOUT, RELEASE_0_11, installed_source_of
 from scripts.common.loops import TASKS
 from scripts.common.page import page_option, publish, table
 from scripts.common.runner import dir_option, measuring
@@ -88,8 +87,7 @@ def main(
     plan = Plan(shuffled_keys(keys), rounds, seconds)
     settings = f"Median and range of {rounds} rounds, with {keys:,} keys."
     with measuring(parent) as directory:
-        source = source_of(RELEASE_0_11, directory / "source")
-        compile_gets(source)
+        source = installed_source_of(RELEASE_0_11, directory / "source")
         lines = []
         for group, phases in (("reads", READS), ("writes", WRITES)):
             if chosen := [name for name in phases if name in names or not names]:

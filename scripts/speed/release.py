@@ -11,8 +11,12 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, number_of, source_of
+from scripts.common.earlier_release import (
+    CHECKOUT,
+    LAST_RELEASE,
+    installed_source_of,
+    number_of,
+)
 from scripts.common.page import page_option, publish, table
 from scripts.common.runner import measuring
 from scripts.speed.indexing import make_index_ready
@@ -47,8 +51,7 @@ def main(
     plan = Plan(shuffled_keys(keys), rounds, seconds)
     lines = []
     with measuring() as directory:
-        source = source_of(release, directory / "source")
-        compile_gets(source)
+        source = installed_source_of(release, directory / "source")
         number = number_of(source)
         with (
             running_side(source, directory / "old", plan) as old,

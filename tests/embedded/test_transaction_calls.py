@@ -6,7 +6,6 @@ The store's thread is left out, because its timers make the count depend on the 
 import pytest
 
 import kvstore
-from kvstore.cluster.replication import gets
 from tests.client.test_calls_per_request import TURNS, Profile
 from tests.support.waiting import WAIT_S
 
@@ -25,8 +24,7 @@ def transfer(tx, accounts):
     tx.put(target, right + 1)
 
 
-@pytest.mark.skipif(gets.in_c is None, reason="gets take more calls without the C extension")
-@pytest.mark.parametrize(("function", "calls_max"), [(five_gets, 380), (transfer, 270)])
+@pytest.mark.parametrize(("function", "calls_max"), [(five_gets, 380), (transfer, 273)])
 def test_a_transaction_in_one_slot_makes_few_calls(tmp_path, function, calls_max):
     with kvstore.open(tmp_path, slot_count=1, durability="os", timeout=WAIT_S) as db:
         db.batch(dict.fromkeys(ACCOUNTS, 100))

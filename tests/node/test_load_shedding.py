@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.operations import Atomic, Code, Delete, Failed, Get, Incr, Put
+from kvstore.cluster.operations import Atomic, Code, Delete, Failed, Found, Get, Incr, Put
 from kvstore.node.ports.load_shedding import LoadShedder, head_of
 from kvstore.node.ports.quota import Quota
 from kvstore.node.routing.admission import Admission
@@ -84,6 +84,16 @@ async def test_a_full_node_refuses_requests_without_decoding_them(
         node.admission.end(1, 0, 1, served=True)
         await wire.send(requests[0])
         await until(lambda: bool(decoded), "there is room again")
+
+
+async def test_a_full_node_serves_the_gets_that_need_no_router() -> None:
+    async with running() as harness, harness.client() as wire:
+        await wire.ask([Put(b"k", RAW)])
+        harness.node.admission.begin(1, 0)
+        harness.node.admission.limit = 1
+        assert [*map(type, await wire.ask([Get(b"k")]))] == [Found]
+        assert [*map(type, await wire.ask([Get(b"k", turn_ms=10)]))] == [Failed]
+        assert harness.refused == {"overloaded": 1}
 
 
 async def test_a_full_node_closes_a_connection_with_an_invalid_frame() -> None:

@@ -96,9 +96,10 @@ def test_the_sdist_gives_the_wheel_of_the_checkout(wheel, tmp_path):
     names = ZipFile(wheel).namelist()
     assert sorted(names) == sorted(ZipFile(build("wheel", ROOT, tmp_path / "wheel")).namelist())
     assert {name.split("/")[0].split("-")[0] for name in names} == {"kvstore", "ringkv"}
+    assert wheel.name.endswith("-py3-none-any.whl")
 
 
-def test_packages_have_the_projects_files_and_no_others_and_need_no_compiler(tmp_path, monkeypatch):
+def test_packages_have_the_projects_files_and_no_others(tmp_path):
     if not (ROOT / ".git").exists():
         pytest.skip("only git knows the project's files")
     tracked = run("git", "ls-files", "-z", cwd=ROOT).split("\0")
@@ -110,7 +111,6 @@ def test_packages_have_the_projects_files_and_no_others_and_need_no_compiler(tmp
             (folder / stray).touch()
     for name in files:
         shutil.copy(ROOT / name, source / name)
-    monkeypatch.setenv("PATH", str(tmp_path))
 
     with tarfile.open(build("sdist", source, tmp_path / "sdist")) as sdist:
         packed = {name.partition("/")[2] for name in sdist.getnames()}

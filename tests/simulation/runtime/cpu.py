@@ -6,8 +6,8 @@ The work is counted, not timed, so a busy host does not change the result. A pro
 charges for each Python call of the product, and for the simulator's stand-ins for the kernel and
 RocksDB. Loops without calls, bytes, TLS and compaction are free, so confirm a gain on real nodes.
 
-The counts depend on the Python version, the C extension, and the caches that earlier runs in the
-same process have filled. So tests assert wide ratios. cProfile cannot run at the same time.
+The counts depend on the Python version, and on the caches that earlier runs in the same process
+have filled. So tests assert wide ratios. cProfile cannot run at the same time.
 """
 
 from __future__ import annotations

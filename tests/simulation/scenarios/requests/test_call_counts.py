@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from kvstore.cluster.replication.gets import in_c
 from tests.simulation.runtime.calm_cluster import NODES, CalmCluster, count_calls
 
 if TYPE_CHECKING:
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
 KEYS = [f"k{number}" for number in range(3_000)]
 VALUE = b"x" * 100
 MANY = 100
-IS_COMPILED = in_c is not None
-"""Whether `cluster/replication/gets.c` is in use."""
 TRANSACTION_FILES = r"cluster/transactions/|/(locks|coordinations|loading|transaction_\w+)\.py"
 REST_CALLS_MAX = 570
 """Calls a second of a node that nobody uses, whatever it holds."""
@@ -62,9 +59,9 @@ async def put_and_delete_many(db: AsyncClient, turn: int) -> None:
 @pytest.mark.parametrize(
     ("operation", "keys", "nodes_max", "client_max"),
     [
-        (get, 1, 43 if IS_COMPILED else 68, 17),
+        (get, 1, 68, 17),
         (put, 1, 197, 20),
-        (get_many, MANY, 1.65 if IS_COMPILED else 3.46, 1),
+        (get_many, MANY, 3.46, 1),
         pytest.param(put_many, MANY, 28, 1.5, marks=pytest.mark.long),
         pytest.param(put_and_delete_many, MANY, 68, 2.5, marks=pytest.mark.long),
     ],
