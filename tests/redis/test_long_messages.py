@@ -69,7 +69,9 @@ async def test_a_message_beyond_the_limit_is_refused(db, monkeypatch):
 async def test_the_record_has_the_short_messages_and_the_overflow_expires(gateways, db):
     await db.pipeline().publish("news", LONG).publish("news", "short").rpush("jobs", 1).execute()
     client = gateways.servers[0].gateway.stores[0].client
-    _, found, filled = await client.get(tag_of(0) + NOTIFICATION)
+    (notification,) = [entry async for _, entry in client.scan_entries(tag_of(0) + NOTIFICATION)]
+    _, found, filled = notification.value
+    assert notification.expires_at is not None
     assert (found, filled) == ([[b"news", b"short"]], [b"jobs"])
     entries = [entry async for _, entry in client.scan_entries(tag_of(0) + OVERFLOW)]
     assert [entry.expires_at is not None for entry in entries] == [True, True]

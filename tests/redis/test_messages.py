@@ -39,6 +39,19 @@ async def test_a_subscriber_hears_each_message_of_each_database_once(gateways, s
         assert await hearing.get_message(timeout=1) is None
 
 
+async def test_a_subscriber_hears_what_is_published_before_its_watch_resumes(gateways, db):
+    (site,) = gateways.cluster.sites
+    async with (await gateways.client(await gateways.open())).pubsub() as hearing:
+        await hearing.subscribe("news")
+        await hearing.get_message(timeout=60)
+        await site.stop()
+        await site.start()
+        for text in "first", "second", "last":
+            await db.publish("news", text)
+        for text in b"first", b"second", b"last":
+            assert await next_texts(hearing, 1) == [text]
+
+
 async def test_select_keeps_subscriptions_and_pubsub_counts_all_databases(gateways):
     port = await gateways.open()
     db = await gateways.client(port, db=3)
@@ -69,7 +82,7 @@ async def test_a_transaction_whose_messages_are_lost_does_not_succeed(gateways, 
     commit = store.commit
 
     async def commit_unless_main(writes):
-        if writes[0].key == tag_of(1, 0) + NOTIFICATION:
+        if writes[0].key.startswith(tag_of(1, 0) + NOTIFICATION):
             raise Unavailable("no quorum")
         return await commit(writes)
 

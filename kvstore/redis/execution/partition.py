@@ -287,7 +287,9 @@ class Partition:
                 await asyncio.sleep(PAUSE_S)
 
     async def _on_notification(self, event: WatchEvent) -> None:
-        if event.type != "put":  # the watch was reset, so notifications were missed
+        if event.type == "delete":  # an old notification has expired
+            return
+        if event.type != "put":  # "superseded" or "reset": notifications were missed
             self.refill_all()
             return
         notification = notifications.decode(event.value)

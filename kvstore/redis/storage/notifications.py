@@ -6,6 +6,10 @@ stored before the batch, in *overflow* records, and the notification refers to t
 subscribers reads them before it handles the next notification, which keeps the order of messages.
 Overflow records expire, so a failed batch or a dead gateway leaves nothing to clean up.
 
+A watch that resumes, as after the restart of a node, gets only the values that are still stored. So
+each notification with messages has a key of its own, and expires. All others overwrite one key,
+because a gateway that misses one of those can retry all its blocked commands instead.
+
 The reference is part of the first of the three fields, and the second has the messages that fit.
 """
 
@@ -35,8 +39,11 @@ PART_BYTES: Final = 1_048_576
 
 PARTS_PER_REQUEST: Final = 4
 
+MESSAGES_TTL_MS: Final = 60_000
+"""A gateway whose watch is interrupted for longer than this misses messages."""
+
 OVERFLOW_TTL_MS: Final = 600_000
-"""A gateway that lags by more than this misses the messages."""
+"""A gateway that lags by more than this misses the long messages."""
 
 _MESSAGE_OVERHEAD_BYTES: Final = 16
 """Upper bound for the bytes that MessagePack adds to each message in an encoded list."""
@@ -68,7 +75,7 @@ async def prepare(
         # names are left out if they would make the record too long to commit.
         complete = Notification(gateway, messages, filled + deleted)
         if len(record := encode(complete)) <= VALUE_BYTES_MAX:
-            return [Put(tag + NOTIFICATION, msgspec.Raw(record))]
+            return [_put(tag, record, has_messages=bool(messages))]
     if not tx.messages and not filled:
         return []
     record = encode(Notification(gateway, messages, filled))
@@ -76,7 +83,14 @@ async def prepare(
         overflow = await _store_overflow(store, tag, gateway, messages)
         room = VALUE_BYTES_MAX - len(encode(Notification(overflow, [], filled)))
         record = encode(Notification(overflow, _shortest(messages, room), filled))
-    return [Put(tag + NOTIFICATION, msgspec.Raw(record))]
+    return [_put(tag, record, has_messages=bool(messages))]
+
+
+def _put(tag: bytes, record: bytes, *, has_messages: bool) -> Put:
+    if not has_messages:
+        return Put(tag + NOTIFICATION, msgspec.Raw(record))
+    key = tag + NOTIFICATION + secrets.token_hex(8).encode()
+    return Put(key, msgspec.Raw(record), ttl_ms=MESSAGES_TTL_MS)
 
 
 def decode(value: Any) -> Notification:

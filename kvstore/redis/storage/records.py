@@ -11,7 +11,8 @@ one, or the only one of another database, is the *main* partition, which has the
 ``{redis:0}o`` id           the *owner*: the name of the key whose pages have this id
 ``{redis:0}d`` id           a *draft*: marks pages that are stored before their head (`drafts`)
 ``{redis:0}a`` key          an *absence*: a client watches this key, which does not exist
-``{redis:0}n``              the last *notification* to the other gateways
+``{redis:0}n``              the last *notification* to the other gateways that has no messages
+``{redis:0}n`` id           expires soon: a notification with published messages
 ``{redis:0}m`` id, number   expires soon: the *overflow* of a notification with long messages
 ``{redis:0}f`` layout       the database has this *layout*: ``single`` or ``spread`` (`layouts`)
 ``{redis:0}t``              never stored: gateways take turns at this key
@@ -147,7 +148,7 @@ class Notification(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     It lists the Pub/Sub messages that the commit published, and the keys that now have items for
     blocked commands such as BRPOP. It is written atomically with the commit, and the other gateways
-    watch its key.
+    watch the prefix of its key.
     """
 
     origin: bytes | Overflow

@@ -135,12 +135,12 @@ class Store:
             return None
         refuse(outcome, f"batch beginning with {shown(key)}")
 
-    def watch(self, key: bytes) -> AsyncWatch:
-        """Return an async context manager that streams the changes of a key.
+    def watch(self, prefix: bytes) -> AsyncWatch:
+        """Return an async context manager that streams the changes of the keys with a prefix.
 
         The watch starts when the ``async with`` block is entered.
         """
-        return self.client.watch(key)
+        return self.client.watch(prefix)
 
 
 @contextmanager
