@@ -27,7 +27,6 @@ PAGES = (
     pytest.param("docs/start/first-cluster.md", marks=pytest.mark.long),
     pytest.param("docs/use/cli.md", marks=pytest.mark.long),
     pytest.param("docs/use/http.md", marks=pytest.mark.long),
-    pytest.param("docs/use/redis.md", marks=pytest.mark.long),
     pytest.param("docs/operate/backup.md", marks=pytest.mark.long),
     pytest.param("docs/reference/key-encoding.md", marks=pytest.mark.long),
 )
