@@ -7,12 +7,16 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
+from itertools import pairwise
 
 import pytest
 
 import kvstore
 from kvstore import BadRequest, WrongType, recipes
+from kvstore.cluster.records import version_numbers
 from kvstore.recipes.sync.hold import Hold
+from kvstore.values.codec import version_from_text
 from tests.support.waiting import wait_for
 
 TTL = 3_600
@@ -77,6 +81,90 @@ def test_a_waiting_worker_gets_a_job_that_commits_after_later_ones(db):
     assert done == ["second", "first"]
 
 
+def drain(queue):
+    values = []
+    with suppress(recipes.NotAcquired):
+        while True:
+            with queue.take(timeout=0) as job:
+                values.append(job.value)
+    return values
+
+
+def test_the_writes_of_a_transaction_do_not_grow_with_its_jobs(db):
+    def add(tx):
+        for number in range(100):
+            for queue in queues:
+                queue.put(number, tx=tx, delay=TTL * (number % 2))
+
+    queues = [recipes.queue(db, name) for name in ("mail", "sms")]
+    db.transact(add)
+    # The last part of a version counts the writes of the key's slot.
+    writes = [version_numbers(version_from_text(db.put(f"{q.prefix}x", 0)))[2] for q in queues]
+    assert max(writes) < 10
+    for queue in queues:
+        jobs = dict(db.scan(f"{queue.prefix}job:"))
+        assert list(jobs.values()) == list(range(100))
+        assert max(jobs) == f"{queue.prefix}job:{db.get(f'{queue.prefix}last'):020}"
+        delayed = [key.replace(":taken:", ":job:") for key, _ in db.scan(f"{queue.prefix}taken:")]
+        assert [jobs[key] for key in delayed] == list(range(1, 100, 2))
+
+
+def test_a_job_comes_after_those_that_were_committed_before_its_put(db):
+    def add(tx):
+        queue.put("first", tx=tx)
+        with tx.outside():
+            queue.put("other 1")
+        queue.put("second", tx=tx)
+        with tx.outside():
+            queue.put("other 2")
+        queue.put("third", tx=tx)
+
+    queue = recipes.queue(db, "q")
+    db.transact(add)
+    queue.put("last")
+    assert drain(queue) == ["first", "other 1", "other 2", "second", "third", "last"]
+
+
+def test_later_jobs_follow_retries_and_nested_transactions(db):
+    def add_nested(tx, value):
+        queue.put(value, tx=tx)
+        if value == "rolled back":
+            raise KeyError
+
+    def add(tx):
+        run = tx.get("run", 1)
+        for value in "rolled back", f"nested {run}", "rolled back":
+            with suppress(KeyError):
+                db.transact(partial(add_nested, value=value), tx=tx)
+        queue.put(f"own {run}", tx=tx)
+        assert [value for _, value in tx.scan(f"{queue.prefix}job:")] == [
+            f"nested {run}",
+            f"own {run}",
+        ]
+        if run == 1:
+            with tx.outside():
+                db.put("run", 2)
+
+    queue = recipes.queue(db, "q")
+    db.transact(add)
+    assert drain(queue) == ["nested 2", "own 2"]
+
+
+def test_nothing_commits_if_a_later_job_gets_no_number(db):
+    db.put("queue:{broken}:last", "text")
+    queues = [recipes.queue(db, name) for name in ("good", "broken")]
+    with pytest.raises(WrongType, match="broken"):
+        db.transact(lambda tx: [queue.put(1, tx=tx) for queue in queues])
+    assert [queue.waiting() for queue in queues] == [0, 0]
+
+
+def test_later_jobs_have_random_steps_so_that_a_restored_counter_overwrites_none(db):
+    queue = recipes.queue(db, "q")
+    db.transact(lambda tx: [queue.put(number, tx=tx) for number in range(20)])
+    numbers = [int(key[-20:]) for key, _ in db.scan(f"{queue.prefix}job:")]
+    assert len({after - before for before, after in pairwise(numbers)}) > 10
+
+
 def test_tx_must_be_running_and_of_the_same_client(db, tmp_path):
     queue = recipes.queue(db, "receipts")
     with pytest.raises(BadRequest, match="is over"):
@@ -127,6 +215,16 @@ async def test_with_asyncio(tmp_path):
             await db.transact(pay)
         async with await queue.take(timeout=0) as job:
             assert (job.value, await queue.waiting()) == (Receipt("bob"), 1)
+
+
+async def test_tasks_that_share_a_transaction_keep_the_order_of_their_jobs(tmp_path):
+    async def add(tx):
+        await asyncio.gather(*(queue.put(number, tx=tx) for number in range(5)))
+
+    async with kvstore.open_async(tmp_path, durability="os", timeout=60) as db:
+        queue = recipes.queue(db, "q")
+        await db.transact(add)
+        assert [value async for _, value in db.scan(f"{queue.prefix}job:")] == [0, 1, 2, 3, 4]
 
 
 def held(db, kind):

@@ -174,14 +174,22 @@ class QueueMachine(WorkersMachine):
     @rule(worker=workers, way=st.sampled_from(["plain", "delayed", "tx", "large"]), fault=faults)
     def put(self, worker, way, fault):
         async def call():
-            value = bytes(len(self.models) + 1 + (PART_BYTES if way == "large" else 0))
-            model = self.models[len(value)] = JobModel(excuses={"put"})
+            sizes = [len(self.models) + 1 + (PART_BYTES if way == "large" else 0)]
+            if way == "tx":  # the second job gets its number at the commit
+                sizes.append(sizes[0] + 1)
+            self.models |= {size: JobModel(excuses={"put"}) for size in sizes}
             queue = self.queues[worker]
+
+            async def put_all(tx):
+                for size in sizes:
+                    await queue.put(bytes(size), tx=tx)
+
             if way == "tx":
-                await queue.client.transact(lambda tx: queue.put(value, tx=tx))
+                await queue.client.transact(put_all)
             else:
-                await queue.put(value, delay=0.5 if way == "delayed" else 0)
-            model.excuses.remove("put")
+                await queue.put(bytes(sizes[0]), delay=0.5 if way == "delayed" else 0)
+            for size in sizes:
+                self.models[size].excuses.remove("put")
 
         self.start(worker, call, fault)
 
