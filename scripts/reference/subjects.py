@@ -37,7 +37,9 @@ SUBJECTS: Final = {
         "Large values", "large-values.md", "Client.open ValueReader ValueWriter LargeValue"
     ),
     "history": Subject(
-        "History and backups", "../operate/undo.md", "history PointChanges BackupClient"
+        "History and backups",
+        "../operate/backup.md#undo-a-mistake",
+        "history PointChanges BackupClient",
     ),
     "mapping": Subject("Keys as a dict", "python.md", "Client.mapping KeyMapping"),
     "locks": Subject(

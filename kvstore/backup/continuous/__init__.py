@@ -1,4 +1,4 @@
-"""Continuous backups (`kvstore backup --every`). `docs/internals/backups.md` has their rules.
+"""Continuous backups (`kvstore backup --every`). `docs/reference/backups.md` has their rules.
 
 ::
 

@@ -69,15 +69,11 @@ def test_every_example_has_its_effect(production, confirming, fresh, monkeypatch
 
     run_section("# Maintain your data")
     with session["db"] as db, kvstore.connect(fresh.url) as staging:
-        run_section("Look around")
-
         bob = db.get("user:u1") | UNUSUAL
         db.put("user:u1", bob, ttl=3_600)
         expiry = db.get_entry("user:u1").expires_at
         run_section("Correct one record")
         assert repr(db.get("user:u1")) == repr(bob | {"name": "Robert"})
-
-        run_section("Migrate live records")
 
         db.put("user:photo", random.Random(0).randbytes(1_500_000), content_type="image/png")
         users = {key.replace("user:", "member:"): repr(user) for key, user in db.scan("user:")}

@@ -40,7 +40,7 @@ from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = pytest.mark.long
 
-PAGE = "operate/undo.md"
+PAGE = "operate/backup.md"
 SLOTS = ["--slot-count", "16"]
 ACCOUNTS = [f"account:{number}" for number in range(20)]
 LARGE = random.Random(1).randbytes(1_200_000)
@@ -67,7 +67,7 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
     request.addfinalizer(lambda: end_owner(store))
     terminal = Terminal(tmp_path, {"s3://bucket": tmp_path})
     terminal.variables["KVSTORE_URL"] = url
-    every, listing, check = commands(PAGE, "Before you need it")
+    every, listing, check = commands(PAGE, "Continuous backups")
     with kvstore.open(store, shared=True, timeout=WAIT_S) as db, start(every, url) as backup:
         saved_point()
         db.put_many({"user:1": "Ada", "price:42": 10, "price:2": 20})
@@ -79,7 +79,7 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         assert re.search(r"(?s)points 1 to (\d+).*since point \1:", terminal.paste(listing))
         assert "intact" in terminal.paste(check)
 
-        counts, names, values, get = commands(PAGE, "Find the time")
+        counts, names, values, get, preview, restore = commands(PAGE, "Undo a mistake")
         _, _, before, *deleted = terminal.paste(counts).splitlines()[-1].split()
         assert deleted[1:] == ["0", "0", "1", "0"]
         assert terminal.paste(names).split()[-2:] == ["deleted", "user:1"]
@@ -87,12 +87,12 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         assert [line.split()[-1] for line in terminal.paste(values).splitlines()[1:]] == ["10", "0"]
         assert terminal.paste(get) == "Ada\n"
 
-        preview, restore = commands(PAGE, "A deleted prefix")
         assert "user:1" in terminal.paste(preview)
         assert db.get("user:1") is None
         terminal.paste(restore)
 
-        (program,) = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs" / PAGE).read_text())
+        # `test_docs` runs the `python` blocks of this page, which need no continuous backup.
+        (program,) = re.findall(r"(?s)```py\n(.*?)```", (ROOT / "docs" / PAGE).read_text())
         assert terminal.paste(f"python <<'END'\n{program}END").endswith("alone: price:2\n")
 
         kill_owner(store)
