@@ -158,6 +158,8 @@ def _object(name: str, twin: Any = None) -> Iterator[str]:
         yield f"A pytest fixture. {escape(_text(item))}"
     elif item.is_class:
         yield from _class(item, twin)
+    elif name.endswith("_async"):
+        yield from _async_function(item, _described_objects()[name.removesuffix("_async")][1])
     elif item.is_function:
         yield from _function(item)
     else:
@@ -168,6 +170,14 @@ def _object(name: str, twin: Any = None) -> Iterator[str]:
 def _function(function: Any) -> Iterator[str]:
     yield code(function_signatures(function), "python")
     yield from documentation(function)
+
+
+def _async_function(function: Any, twin: Any) -> Iterator[str]:
+    """Describe a function without the tables that its blocking twin has too."""
+    blocks, shared = [*_function(function)], {*documentation(twin)}
+    yield from (block for block in blocks if block not in shared)
+    if shared.intersection(blocks):
+        yield f"The rest is as for `{twin.name}`."
 
 
 def _class(item: Any, twin: Any) -> Iterator[str]:
@@ -183,7 +193,15 @@ def _class(item: Any, twin: Any) -> Iterator[str]:
             yield f"It does not have {', '.join(missing)}."
     if not twin or _text(item) != _text(twin):
         yield from documentation(item, with_parameters=shows_constructor)
-    own = {name: member for name, member in members.items() if name not in shared}
+    own = {
+        name: member
+        for name, member in members.items()
+        if name not in shared and (member.is_function or member.docstring or member.annotation)
+    }
+    for base in item.mro():
+        if base.name in _PAGE_OF and (inherited := [n for n in own if _is_from(own[n], base)]):
+            yield f"It has {', '.join(f'`{name}`' for name in inherited)} from `{base.name}`."
+            own = {name: member for name, member in own.items() if name not in inherited}
     if links := [_link(item.name, name) for name in own if f"{item.name}.{name}" in _PAGE_OF]:
         yield f"Other pages describe {', '.join(links)}."
     yield table(
@@ -195,15 +213,18 @@ def _class(item: Any, twin: Any) -> Iterator[str]:
                 _summary(member),
             )
             for name, member in own.items()
-            if member.is_attribute
-            and (member.docstring or member.annotation)
-            and f"\n    {name}:" not in _text(item)
+            if member.is_attribute and f"\n    {name}:" not in _text(item)
         ),
     )
     for name, member in own.items():
         if member.is_function and f"{item.name}.{name}" not in _PAGE_OF:
             yield f"### `{item.name}.{name}`"
             yield from _function(member)
+
+
+def _is_from(member: Any, base: Any) -> bool:
+    """Whether a class has inherited this member, unchanged, from that base class."""
+    return bool(member.inherited and member.final_target.parent.path == base.path)
 
 
 def _async_methods(members: dict[str, Any], shared: dict[str, Any]) -> Iterator[str]:

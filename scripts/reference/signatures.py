@@ -22,15 +22,24 @@ _PRIVATE_NAME: Final = re.compile(rf"\b({'|'.join(map(re.escape, _SPELLED_OUT))}
 
 
 def function_signatures(function: Any) -> str:
-    """Write a function's overloads, or its own signature if it has none."""
+    """Write a function's overloads, or its own signature. An asyncio twin becomes a comment."""
     head = f"{'async def' if 'async' in function.labels else 'def'} {function.name}"
     signatures = [
         _wrap(head, _parameters(each), f" -> {each.returns}" if each.returns else "")
         for each in function.overloads or [function]
     ]
-    if function.overloads:
-        return "\n".join(f"@overload\n{signature}" for signature in signatures)
+    match function.overloads:
+        case [blocking, twin] if _is_twin(twin, blocking):
+            return f"{signatures[0]}\n# With an AsyncClient, it returns an {twin.returns}."
+        case [_, *_]:
+            return "\n".join(f"@overload\n{signature}" for signature in signatures)
     return signatures[0]
+
+
+def _is_twin(overload: Any, blocking: Any) -> bool:
+    """Whether two overloads differ only in taking an `AsyncClient`, and in their result."""
+    words = [word.replace(": AsyncClient", ": Client") for word in _parameters(overload)]
+    return words == _parameters(blocking)
 
 
 def constructor_signature(class_name: str, constructor: Any) -> str:
