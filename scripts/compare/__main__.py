@@ -4,7 +4,7 @@ This script starts every store on free ports of the loopback interface, with its
 directory, and stops it again, also when the script itself is stopped. If a store is not installed,
 the report names the command that installs it, and the other stores are compared.
 
-The pages are written after each part. An error is noted on its page, and the run continues.
+The reports are written after each part. An error is noted in its report, and the run continues.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import click
 from scripts.common.figures import calls_needed
 from scripts.common.loops import WRK_MISSING
 from scripts.common.machine import examine
+from scripts.common.page import BUILD
 from scripts.common.runner import dir_option, measuring
 from scripts.compare import plots, results
 from scripts.compare.bulk import run_bulk
@@ -41,7 +42,7 @@ from scripts.compare.results import Comparison
 from scripts.compare.ringkv import RingKV
 from scripts.compare.rounds import Rounds, noting
 from scripts.compare.store import Missing
-from scripts.compare.summary import COMPARISON, FAULTS, PAGES, write_summary
+from scripts.compare.summary import COMPARISON, FAULTS, reports_in, write_summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -133,10 +134,11 @@ PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
-    default=PAGES,
-    show_default=True,
-    help="Directory for the pages and plots. With the default, the README is updated too.",
+    default=BUILD,
+    show_default="build/benchmarks",
+    help="Directory for the full reports and plots.",
 )
+@click.option("--publish", is_flag=True, help="Write the main figures into the manual and README.")
 @click.option(
     "--fault-runs",
     type=click.IntRange(1),
@@ -160,6 +162,7 @@ def compare(
     latency_keys: int,
     latency_calls: int,
     out: Path,
+    publish: bool,
     fault_runs: int | None,
     keep: bool,
     parent: Path | None,
@@ -189,14 +192,14 @@ def compare(
             run.part("large", run.large)
         if "faults" in chosen:
             run.faults(fault_runs)
-    if out.resolve() == PAGES.resolve():
-        write_summary()
     for file in sorted(run.pages):
         click.echo(file.read_text())
         say(f"written to {file}")
+    if publish:
+        write_summary(reports_in(out) if keep else run.pages)
     if failed := [part for part, errors in found.errors.items() if errors]:
         options = " ".join(f"--part {part}" for part in failed)
-        raise click.ClickException(f"The pages list errors. Repeat with: --keep {options}")
+        raise click.ClickException(f"The reports list errors. Repeat with: --keep {options}")
 
 
 def say(text: str) -> None:
@@ -238,7 +241,7 @@ class Run:
     stores: list[str]
     seconds: float | None
     pages: set[Path] = field(default_factory=set)
-    """The pages written so far."""
+    """The reports written so far."""
 
     def part(self, name: str, work: Callable[[list[str]], None]) -> None:
         """Run ``work``, which takes a list for its errors, and write all results so far."""
@@ -294,7 +297,7 @@ class Run:
             self.found.large += measure(folder, LARGE_MIB)
 
     def faults(self, runs: int | None) -> None:
-        """Measure the faults, which have a page of their own."""
+        """Measure the faults, which have a report of their own."""
         errors = self.found.errors["faults"] = []
         self._write(FAULTS, measure_faults(self.directory, self.found.machine, runs, errors, say))
 

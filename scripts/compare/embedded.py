@@ -3,7 +3,7 @@
 All stores get the same 2,000 keys, values of about 80 bytes, and the same durability. They take
 turns in short rounds, and each figure is the median of the rounds. CPU time is that of the whole
 process, so it includes the store's threads, plus that of a shared store's owner process.
-The output is the tables of ``docs/use/embedded.md``; `embedded_readers` makes the second.
+`embedded_readers` makes the second table of the output.
 """
 
 from __future__ import annotations

@@ -67,8 +67,8 @@ SLOW_ATTEMPT_S: Final = 5.0
 INTRODUCTION: Final = f"""\
 # A failed server, compared with MongoDB, Redis Cluster and etcd
 
-`make bench NAME=faults` writes this page. It uses a light load, so that only the fault is measured.
-[Failover](failover.md) shows ringkv under full load.
+`make bench NAME=faults` writes this report. It uses a light load, so that only the fault is
+measured. `make bench NAME=failover` puts ringkv under full load.
 
 {CALLERS} callers write new keys, and retry each write until it is acknowledged. Then a server that
 they need is killed, or frozen with `SIGSTOP`. *Longest wait* is the slowest write, including its

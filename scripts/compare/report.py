@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 INTRODUCTION: Final = """\
 # Compared with PostgreSQL, MongoDB, Redis Cluster, etcd and memcached
 
-`make bench` writes this page, and [Benchmarks](../benchmarks.md) explains the results.
+`make bench` writes this report, and `docs/benchmarks.md` explains the results.
 
 The stores of a table are up together. In each round they run a workload one after the other, in
 random order, with the same keys, values and number of clients. Each phase first waits for
@@ -34,12 +34,12 @@ The last two tables, on very many keys and one large value, have a single run of
 A percentile is shown only if at least ten calls lie beyond it, in each round.
 
 *ringkv* has the default of 256 slots (shards). *ringkv-one-slot* has
-[one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL, MongoDB and etcd.
+one, so it is not sharded, like PostgreSQL, MongoDB and etcd.
 
-A node builds its [ordered index](../internals/storage.md#sorted-pages) once it has served many
+A node builds its ordered index once it has served many
 sorted pages of many slots. So *ringkv* runs bookings, sorted pages and YCSB E without a tag on a
 second cluster, whose index is ready. All other workloads run without the index, as they do for
-users who do not read such pages. [Ordered reads](ordered.md) compares both states.
+users who do not read such pages. `make bench NAME=ordered` compares both states.
 """
 HEADINGS: Final = [
     "workload", "store", "per second", "p50 ms", "p99 ms", "servers' µs", "client's µs",

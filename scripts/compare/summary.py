@@ -1,8 +1,7 @@
-"""Write the README's table.
+"""Write the comparison's tables into the manual and the README.
 
-Its figures are copied from the pages that `make bench` writes, so the two cannot disagree. A row or
-column is left out if these pages lack its figures. `python -m scripts.compare.summary` writes the
-table again without measuring.
+The manual's figures are copied from the full reports, and the README's from the manual, so they
+cannot disagree. `python -m scripts.compare.summary` writes them again without measuring.
 """
 
 from __future__ import annotations
@@ -10,20 +9,24 @@ from __future__ import annotations
 import re
 from pathlib import Path
 from textwrap import fill
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from scripts.common.page import table, write_markdown
+from scripts.common.page import BUILD, block_of, publish, table, tables_in, write_markdown
 from scripts.compare.cases import SORTED_PAGE
 from scripts.compare.ratios import LEVEL, OURS, OURS_ONE_SLOT
 
-PAGES: Final = Path("docs/benchmarks")
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
 COMPARISON: Final = "comparison.md"
 FAULTS: Final = "faults.md"
+RATES_PAGE: Final = Path("docs/benchmarks.md")
+WAITS_PAGE: Final = Path("docs/benchmarks/faults.md")
 MARK: Final = "summary"
 LINE_WIDTH: Final = 120
 
-README_STORES: Final = {
-    OURS: "ringkv, 256 slots",
+STORES: Final = {
+    OURS: "ringkv",
     OURS_ONE_SLOT: "ringkv, one slot",
     "postgres": "PostgreSQL",
     "mongodb": "MongoDB",
@@ -31,117 +34,163 @@ README_STORES: Final = {
     "redis": "Redis Cluster",
 }
 BATCHES: Final = "put_many-100"
-README_ROWS: Final = {
-    "gets, one caller": "get",
-    "gets, 64 callers": "get-64-tasks",
-    "puts in batches of 100": BATCHES,
-    "sorted scans of 100 keys": SORTED_PAGE,
-    "two-key transactions, one caller": "transfer",
-    "two-key transactions, 32 callers": "transfer-32-tasks",
-    "transactions with a scan, 32 callers": "booking-32-tasks",
+WORKLOADS: Final = {
+    "get": "gets, one caller",
+    "get-64-tasks": "gets, 64 callers",
+    "put": "puts, one caller",
+    "put-64-tasks": "puts, 64 callers",
+    "get_many-100": "gets in batches of 100",
+    BATCHES: "puts in batches of 100",
+    SORTED_PAGE: "sorted scans of 100 keys",
+    f"{SORTED_PAGE}-one-tag": "repeated scans within a tag",
+    "transfer": "two-key transactions, one caller",
+    "transfer-32-tasks": "two-key transactions, 32 callers",
+    "transfer-one-tag-32-tasks": "the same within a tag",
+    "booking-32-tasks": "transactions with a scan, 32 callers",
 }
 REDIS_MSET: Final = "redis MSET/MGET"
 """Redis's fastest batches, which need all keys in one slot."""
-README_FAULTS: Final = {
-    "kill -9": "slowest write when a node is killed (s)",
-    "freeze": "slowest write when a node hangs (s)",
-}
 FAST_FAILOVER: Final = {
     "mongodb": "mongodb, election timeout 1 s",
     "redis": "redis, node timeout 1 s",
+}
+README_WORKLOADS: Final = ("get", "get-64-tasks", BATCHES, SORTED_PAGE, "transfer-32-tasks")
+README_FAULTS: Final = {
+    "kill -9": "slowest write when a node is killed (s)",
+    "freeze": "slowest write when a node hangs (s)",
 }
 
 Cells = dict[tuple[str, str], str]
 
 
-def cells(page: str, heading: str) -> Cells:
-    r"""Return the column with this heading from all tables, by the first two cells of each row.
+def cells(report: str, heading: str) -> Cells:
+    r"""Return the first word of this column in all tables, by the first two cells of each row.
 
-    >>> cells("| a | b | c |\n| --- | --- | --- |\n| put | etcd | 3 |", "c")
+    >>> cells("| a | b | c |\n| --- | --- | --- |\n| put | etcd | 3 (2 to 4) |", "c")
     {('put', 'etcd'): '3'}
     """
-    found: Cells = {}
-    for text in re.findall(r"(?:^\|.*\|\n?)+", page, re.MULTILINE):
-        headings, _, *rows = (
-            [cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()
-        )
-        if heading in headings:
-            found |= {(row[0], row[1]): row[headings.index(heading)] for row in rows}
-    return found
+    return {
+        (row[0], row[1]): row[headings.index(heading)].partition(" ")[0]
+        for headings, *rows in tables_in(report)
+        if heading in headings
+        for row in rows
+    }
 
 
-def origin(page: str) -> str:
-    """Return the release, the Python and the machine that a page names."""
-    patterns = r"(ringkv \d[\w.+]*)", r"(Python \d[^,]*),", r"CPU {2,}(.*), \d+ logical"
-    release, python, cpu = (re.findall(pattern, page)[0] for pattern in patterns)
-    return f"{release} and {python} on {cpu}"
+def origin_of(report: str) -> str:
+    """Name the release, the Python and the machine of a report, which may be of an earlier run."""
+    patterns = r"(ringkv \d[\w.+]*)", r"(Python \d[^,]*),", r"CPU {2,}(.*, \d+ logical)"
+    release, python, cpus = (re.findall(pattern, report)[0] for pattern in patterns)
+    return f"Measured with {release} and {python} on {cpus} CPUs."
 
 
-def readme_table(comparison: str, faults: str) -> str:
-    """Format the median rates, with the highest in bold, a p99, and the waits after faults."""
-    rates = {key: cell.split()[0] for key, cell in cells(comparison, "per second").items()}
-    measured = {store for _, store in rates}
-    stores = {store: title for store, title in README_STORES.items() if store in measured}
-    tuning = []
-    ratios = cells(comparison, "ringkv is")
-    if mset := rates.get((BATCHES, REDIS_MSET)):
-        rates[BATCHES, "redis"] = mset
-        ratios[BATCHES, "redis"] = ratios[BATCHES, REDIS_MSET]
-        tuning.append("The keys of a Redis batch share a slot.")
+def rates_table(report: str) -> str:
+    """Format the median rates and the p99 latencies. Return no text if the report has no rates."""
+    rates, ratios = cells(report, "per second"), cells(report, "ringkv is")
+    for found in (rates, ratios):
+        found |= {(w, "redis"): cell for (w, store), cell in found.items() if store == REDIS_MSET}
+    stores = [store for store in STORES if any(store == name for _, name in rates)]
+
+    def rate(key: tuple[str, str]) -> str:
+        return ("≈" if ratios.get(key, "").startswith(LEVEL) else "") + rates.get(key, "-")
+
     rows = [
-        [title, *rates_row([(workload, store) for store in stores], rates, ratios)]
-        for title, workload in README_ROWS.items()
+        [title, *(rate((workload, store)) for store in stores)]
+        for workload, title in WORKLOADS.items()
         if (workload, OURS) in rates
     ]
-    if p99 := {key: cell.split()[0] for key, cell in cells(comparison, "p99").items() if cell}:
-        rows.append(["put, p99 (ms)", *(p99.get(("put", store), "-") for store in stores)])
-    if origin(faults) == origin(comparison):  # figures of another release or machine do not fit in
-        waits = cells(faults, "longest wait s")
-        names = [FAST_FAILOVER.get(store, store) for store in stores]
-        for fault, title in README_FAULTS.items():
-            rows.append([title, *(waits.get((fault, name), "-") for name in names)])
-        if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
-            tuning.append(f"The failover timeout of {' and '.join(tuned)} is lowered to 1 s.")
-    notes = [
-        "The highest median is bold, and ≈ marks a rate that differs from that of 256 slots only by"
-        " noise.",
-        *tuning,
+    if not rows:
+        return ""
+    p99s = cells(report, "p99")
+    rows += [
+        [f"{call}, p99 (ms)", *(p99s.get((call, store), "-") for store in stores)]
+        for call in ("get", "put")
+        if (call, OURS) in p99s
     ]
+    return table(["", *(STORES[store] for store in stores)], rows)
+
+
+def waits_table(report: str) -> str:
+    """Format the longest wait in each fault, and the number of lost writes in all of them."""
+    waits, lost = cells(report, "longest wait s"), cells(report, "lost")
+    faults = dict.fromkeys(fault for fault, _ in waits)
+    rows = []
+    for store in dict.fromkeys(store for _, store in waits):
+        writes = sum(_number(lost.get((fault, store), "0")) for fault in faults)
+        rows.append([store, *(waits.get((fault, store), "-") for fault in faults), f"{writes:,}"])
+    return table(["slowest write, s", *faults, "lost writes"], rows) if rows else ""
+
+
+def readme_table(rates_block: str, waits_block: str) -> str:
+    """Format a few rows of the manual's two tables, for the default cluster and its peers."""
+    rates, waits = _by_row_and_column(rates_block), _by_row_and_column(waits_block)
+    measured = {title for _, title in rates} - {STORES[OURS_ONE_SLOT]}
+    stores = {store: title for store, title in STORES.items() if title in measured}
+    rows = [
+        [row, *highest_in_bold([rates[row, title] for title in stores.values()])]
+        for row in (WORKLOADS[workload] for workload in README_WORKLOADS)
+        if (row, STORES[OURS]) in rates
+    ]
+    notes = [
+        "The highest median is bold, and ≈ marks a rate that differs from ringkv's only by noise."
+    ]
+    if "redis" in stores:
+        notes.append("The keys of a Redis batch share a slot.")
+    origin = re.findall(r"Measured with .* CPUs\.", rates_block)[0]
+    if origin in waits_block:  # figures of another release or machine do not fit in
+        names = [FAST_FAILOVER.get(store, store) for store in stores]
+        for fault, row in README_FAULTS.items():
+            rows.append([row, *(waits.get((name, fault), "-") for name in names)])
+        if tuned := [title for store, title in stores.items() if store in FAST_FAILOVER]:
+            notes.append(f"The failover timeout of {' and '.join(tuned)} is lowered to 1 s.")
     if "mongodb" in stores:
         notes.append("MongoDB is much faster if its reads may return old values.")
-    notes.append(f"Measured with {origin(comparison)}.")
-    return f"{table(['', *stores.values()], rows)}\n{fill(' '.join(notes), LINE_WIDTH)}"
+    return f"{table(['', *stores.values()], rows)}\n{fill(' '.join([*notes, origin]), LINE_WIDTH)}"
 
 
-def rates_row(keys: list[tuple[str, str]], rates: Cells, ratios: Cells) -> list[str]:
-    """Format the rates of one workload, and mark those that are level with ringkv's."""
-    figures = highest_in_bold([rates.get(key, "-") for key in keys])
-    return [
-        f"≈{figure}" if ratios.get(key, "").startswith(LEVEL) else figure
-        for key, figure in zip(keys, figures, strict=True)
-    ]
+def _by_row_and_column(block: str) -> Cells:
+    [[headings, *rows]] = tables_in(block)
+    return {(row[0], headings[at]): cell for row in rows for at, cell in enumerate(row)}
+
+
+def _number(cell: str) -> int:
+    return int(re.sub(r"\D", "", cell) or 0)
 
 
 def highest_in_bold(figures: list[str]) -> list[str]:
     """Mark the highest rate of a row.
 
-    >>> highest_in_bold(["900", "1,200", "-"])
-    ['900', '**1,200**', '-']
+    >>> highest_in_bold(["900", "≈1,200", "-"])
+    ['900', '**≈1,200**', '-']
     """
-    best = max(set(figures) - {"-"}, key=lambda figure: int(figure.replace(",", "")))
+    best = max(figures, key=_number)
     return [f"**{figure}**" if figure == best else figure for figure in figures]
 
 
 def summary(root: Path) -> str:
-    """Return the README's table for the pages of this checkout."""
-    comparison, faults = ((root / PAGES / name).read_text() for name in (COMPARISON, FAULTS))
-    return readme_table(comparison, faults)
+    """Return the README's table for the manual of this checkout."""
+    rates, waits = ((root / page).read_text() for page in (RATES_PAGE, WAITS_PAGE))
+    return readme_table(block_of(rates, "rates"), block_of(waits, "waits"))
 
 
-def write_summary() -> None:
-    """Write the table into the README of the current directory."""
+def write_summary(reports: Iterable[Path]) -> None:
+    """Write the figures of these reports into the manual and README of the current directory."""
+    blocks = {
+        COMPARISON: (RATES_PAGE, "rates", rates_table),
+        FAULTS: (WAITS_PAGE, "waits", waits_table),
+    }
+    for file in reports:
+        page, mark, table_of = blocks[file.name]
+        report = file.read_text()
+        if figures := table_of(report):
+            publish(page, mark, figures, origin=origin_of(report))
     write_markdown(Path("README.md"), MARK, summary(Path()))
 
 
+def reports_in(out: Path) -> list[Path]:
+    """Return the reports that earlier runs have left in a directory."""
+    return [out / name for name in (COMPARISON, FAULTS) if (out / name).exists()]
+
+
 if __name__ == "__main__":
-    write_summary()
+    write_summary(reports_in(BUILD))

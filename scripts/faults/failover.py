@@ -1,7 +1,7 @@
 """Measure what clients notice when a node dies, freezes or returns: `make bench NAME=failover`.
 
 Clusters of three node processes run under the load of `scripts.faults.load`, which writes
-to all slots all the time. Each fault hits each node in turn. `docs/benchmarks/failover.md` explains
+to all slots all the time. Each fault hits each node in turn. `docs/benchmarks/faults.md` explains
 the tables. The nodes are stopped whatever happens.
 """
 
@@ -17,8 +17,8 @@ from rich.console import Console
 
 from scripts.common import secure_cluster
 from scripts.common.cluster import NODES, new_cluster, stop
-from scripts.common.machine import examine
-from scripts.common.page import page_option, with_figures
+from scripts.common.page import page_option, publish
+from scripts.common.page import table as markdown_table
 from scripts.common.runner import dir_option, measuring
 from scripts.faults import large_slot
 from scripts.faults.load import Load
@@ -73,19 +73,13 @@ def bench(
     """Measure failover on this machine, with three nodes."""
     chosen = [part for part in PARTS if not parts or part in parts]
     with measuring(parent) as directory:
-        setting = f"cluster      {NODES} nodes, {'with' if tls else 'without'} TLS"
-        paragraphs = ["\n".join([*examine(directory).lines(), setting])]
+        settings = f"{NODES} nodes, {'with' if tls else 'without'} TLS."
         if "faults" in chosen:
-            paragraphs.append(faults(directory / "faults", runs, tls=tls))
+            publish(page, "failover", faults(directory / "faults", runs, tls=tls), settings)
         if "recovery" in chosen:
-            paragraphs.append(recovery(directory / "recovery", keys, tls=tls))
-        figures = {"failover": "\n\n".join(paragraphs)} if len(paragraphs) > 1 else {}
+            publish(None, "recovery", recovery(directory / "recovery", keys, tls=tls), settings)
         if "large-slot" in chosen:
-            figures["large-slot"] = full_copies(directory, slot_mb)
-    click.echo("\n\n".join(figures.values()))
-    if page is not None:
-        for mark, text in figures.items():
-            page.write_text(with_figures(page.read_text(), mark, text))
+            publish(page, "large-slot", full_copies(directory, slot_mb))
 
 
 def faults(directory: Path, runs: int, *, tls: bool) -> str:
@@ -110,7 +104,7 @@ def checked_report(load: Load, rows: Rows) -> str:
         click.ClickException: A write was lost, or a call failed.
     """
     lost = load.lost()
-    report = f"{load.summary(lost)}\n{table(rows)}"
+    report = f"{load.summary(lost)}\n\n{table(rows)}"
     if lost or load.errors:
         raise click.ClickException(
             f"one faulty node must lose no write and fail no call:\n{report}"
@@ -147,12 +141,12 @@ def recovery(directory: Path, keys: int, *, tls: bool) -> str:
 
 def full_copies(directory: Path, slot_mb: int) -> str:
     """Time full copies of one large slot, always without TLS."""
-    lines = [*examine(directory).lines(), ""]
+    lines = []
     cluster = new_cluster(directory / "large-slot", *large_slot.SETTINGS)
     for line in large_slot.measure(cluster, (slot_mb // 10, slot_mb)):
-        click.echo(line, err=True)
+        click.echo("; ".join(line), err=True)
         lines.append(line)
-    return "\n".join(lines)
+    return markdown_table(large_slot.HEADINGS, lines)
 
 
 def describe_return(one: Return) -> str:

@@ -195,16 +195,15 @@ def _writing(url: str) -> Iterator[list[float]]:
     thread.join()
 
 
-HEADINGS: Final = (
-    f"{'SLOT MB':>7}  {'FAULTS':<21}  SECONDS  SENT MB  / SLOT  CPU S  LONGEST WRITE S  "
-    "PEAK MIB: SOURCE  RECEIVER"
-)
+HEADINGS: Final = [
+    "slot, MB", "faults", "seconds", "sent, MB", "sent ÷ slot", "CPU, s", "longest write, s",
+    "source's peak, MiB", "receiver's peak, MiB",
+]  # fmt: skip
 
 
-def measure(cluster: LocalCluster, sizes_mb: Sequence[int]) -> Iterator[str]:
-    """Yield the lines of a table with each of `CASES` for each size of the slot."""
+def measure(cluster: LocalCluster, sizes_mb: Sequence[int]) -> Iterator[list[str]]:
+    """Yield the rows of a table with each of `CASES` for each size of the slot."""
     slot = LargeSlot(cluster)
-    yield HEADINGS
     with slot.running():
         for size_mb in sizes_mb:
             slot.grow_to(size_mb * MB)
@@ -214,10 +213,14 @@ def measure(cluster: LocalCluster, sizes_mb: Sequence[int]) -> Iterator[str]:
                 one = slot.copy(breaks, kills_primary=kills_primary)
                 peaks = one.usage.peak_bytes
                 ratio = one.received_bytes / slot.size_bytes
-                yield (
-                    f"{slot.size_bytes // MB:7,}  {name:<21}  {one.seconds:7.1f}  "
-                    f"{one.received_bytes / MB:7,.0f}  {ratio:6.2f}  "
-                    f"{sum(one.usage.cpu_s.values()):5.1f}  {one.longest_write_s:15.2f}  "
-                    f"{max(peaks[node.name] for node in slot.sources) // MIB:16}  "
-                    f"{peaks[slot.receiver.name] // MIB:8}"
-                )
+                yield [
+                    f"{slot.size_bytes // MB:,}",
+                    name,
+                    f"{one.seconds:.1f}",
+                    f"{one.received_bytes / MB:,.0f}",
+                    f"{ratio:.2f}",
+                    f"{sum(one.usage.cpu_s.values()):.1f}",
+                    f"{one.longest_write_s:.2f}",
+                    str(max(peaks[node.name] for node in slot.sources) // MIB),
+                    str(peaks[slot.receiver.name] // MIB),
+                ]

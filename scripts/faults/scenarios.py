@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import psutil
 
 from kvstore.errors import Unavailable
-from scripts.common.figures import columns
+from scripts.common import page
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -138,13 +138,14 @@ def is_balanced(viewer: LocalNode) -> bool:
 
 
 HEADINGS: Final = [
-    "WHAT", "RUNS", "GAP MS", "(WORST)", "LONGEST WRITE MS", "(WORST)", "SLOT GAP MS", "ERRORS",
+    "fault", "runs", "gap, ms", "worst gap", "longest write, ms", "worst write", "slot gap, ms",
+    "errors",
 ]  # fmt: skip
 
 
 def table(rows: Rows) -> str:
     """Format the medians of the runs, with the worst run beside them."""
-    lines = [HEADINGS]
+    lines = []
     for name, runs in rows.observations.items():
         gaps, longest = [run.gap_ms for run in runs], [run.longest_ms for run in runs]
         lines.append(
@@ -159,4 +160,4 @@ def table(rows: Rows) -> str:
                 str(sum(run.errors for run in runs)),
             ]
         )
-    return columns(lines)
+    return page.table(HEADINGS, lines)

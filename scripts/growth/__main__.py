@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from scripts.common.page import page_option, publish
+from scripts.common.page import in_build, page_option, publish
 from scripts.common.runner import dir_option, measuring
 from scripts.growth.real import measure_real, slowdown
 from scripts.growth.report import REAL, SIMULATED, draw, growth_table
@@ -52,8 +52,7 @@ def main(
         f"Real nodes were slowed {slowdown(real)} times."
     )
     publish(page, "growth", tables, settings)
-    if page is not None:
-        draw(results, page.with_suffix(".svg"))
+    draw(results, in_build("growth.svg"))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Measure parts of the overload benchmark, save their runs, and write the page from all saved runs.
+"""Measure parts of the overload benchmark, save their runs, and publish all saved runs.
 
 A closed loop is measured first, because its median sets the rates of the open loops. The other
 cases of a part, and the releases, then alternate. The mixtures always run with the last release
@@ -33,7 +33,7 @@ from scripts.compare import etcd
 from scripts.faults import slow_disk
 from scripts.overload.cases import CPU_SHARE, PARTS, Case
 from scripts.overload.mixtures import clearly_worse
-from scripts.overload.report import THIS, Results, row, table_of, write_page
+from scripts.overload.report import THIS, Results, publish_all, row, table_of
 from scripts.overload.runs import run_case
 
 THIS_SOURCE: Final = {THIS: CHECKOUT}
@@ -129,11 +129,7 @@ def _source(release: str, directory: Path) -> dict[str, Path]:
 @click.option("--part", "names", type=click.Choice(list(PARTS)), multiple=True, default=list(PARTS))
 @click.option("--only", default="", help="A regular expression that selects loads. Writes no page.")
 @click.option("--runs", type=click.IntRange(1), help="Runs of each case.  [default: 3 or 5]")
-@click.option(
-    "--last-release",
-    is_flag=True,
-    help="Measure the last release too. The page shows it only in the table of mixtures.",
-)
+@click.option("--last-release", is_flag=True, help="Also measure and print the last release.")
 @click.option(
     "--cpu-share",
     type=click.FloatRange(0.01, 1),
@@ -184,8 +180,8 @@ def main(
             benchmark.show(cases)
     if benchmark.failures:
         raise click.ClickException("\n".join(["these runs are not valid:", *benchmark.failures]))
-    if page is not None and not only:
-        write_page(page, benchmark.releases)
+    if not only:
+        publish_all(page, benchmark.releases[THIS])
     for release in baseline:
         if problems := benchmark.compare(parts["mixtures"], release):
             raise click.ClickException("\n".join([f"clearly worse than {release}:", *problems]))

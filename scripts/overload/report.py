@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
 import click
 
-from scripts.common.page import table, write_markdown
+from scripts.common.page import in_build, publish, table
 from scripts.compare.plots import COLOURS
 from scripts.overload.cases import CURVES, MIXTURES, PARTS, Case, Run
 from scripts.overload.light_callers import CALLS_PER_S
@@ -21,11 +22,15 @@ LAG_S_MAX: Final = 0.5
 """With more lag, the generator has not offered the stated rate."""
 
 TABLES: Final = {
-    "lasting": ("one-node", "three-nodes", "batches"),
+    "overload": (
+        *("one-node", "three-nodes", "batches", "three-node-batches"),
+        *("http", "threads", "slow-disk"),
+    ),
     "bursts": ("bursts",),
-    "others": ("three-node-batches", "http", "threads", "slow-disk"),
 }
-"""The parts in each table, by its mark in the page."""
+"""The parts in each table."""
+UNPUBLISHED: Final = ("bursts",)
+PLOT: Final = "overload.svg"
 
 Results = dict[str, list[Run]]
 """The runs of one release, by the name of their case."""
@@ -81,19 +86,11 @@ def _mixture_cells(runs: list[Run]) -> dict[str, str]:
     }
 
 
-def _table_of_mixtures(releases: dict[str, Results]) -> str:
-    """Format a table with a column for each heavy load, and a row for each caller and release."""
-    columns = {
-        release: [_mixture_cells(results[case.name]) for case in MIXTURES]
-        for release, results in releases.items()
-        if all(case.name in results for case in MIXTURES)
-    }
-    lines = [
-        [caller, release, *(cells[caller] for cells in columns[release])]
-        for caller in (*CALLS_PER_S, "heavy load")
-        for release in columns
-    ]
-    return table(["caller", "release", *(case.mixture for case in MIXTURES)], lines)
+def _table_of_mixtures(results: Results) -> str:
+    """Format a table with a column for each heavy load, and a row for each caller."""
+    columns = [_mixture_cells(results[case.name]) for case in MIXTURES]
+    lines = [[name, *(cells[name] for cells in columns)] for name in (*CALLS_PER_S, "heavy load")]
+    return table(["caller", *(case.mixture for case in MIXTURES)], lines)
 
 
 def table_of(rows: list[dict[str, str]]) -> str:
@@ -101,30 +98,29 @@ def table_of(rows: list[dict[str, str]]) -> str:
     return table([*rows[0]], ([*cells.values()] for cells in rows))
 
 
-def write_page(page: Path, releases: dict[str, Results]) -> None:
-    """Renew each table, and the plot, if all of its cases have results.
-
-    Only the table of mixtures shows other releases, if they have results for all of it.
-    """
-    results = releases[THIS]
+def publish_all(page: Path | None, results: Results) -> None:
+    """Publish each table, and the plot, if all of its cases have results."""
     sections = {
         mark: [case for part in parts for case in PARTS[part].cases]
         for mark, parts in TABLES.items()
     }
     sections["mixtures"] = MIXTURES
-    sections["plot"] = [case for curve in CURVES.values() for case in curve]
+    sections["overload-plot"] = [case for curve in CURVES.values() for case in curve]
     for mark, cases in sections.items():
         if missing := [case.name for case in cases if not results.get(case.name)]:
-            click.echo(f"{page}: {mark!r} is unchanged, because {missing[0]!r} has no results")
+            click.echo(f"{mark!r} is unchanged, because {missing[0]!r} has no results")
             continue
-        if mark == "plot":
-            draw(results, page.with_suffix(".svg"))
-            text = f"![Successful against offered puts, for ringkv and etcd]({page.stem}.svg)\n"
+        if mark == "overload-plot":
+            draw(results, in_build(PLOT))
+            if page is not None:
+                shutil.copyfile(in_build(PLOT), page.with_name(PLOT))
+            text = f"![Successful against offered puts, for ringkv and etcd]({PLOT})"
         elif mark == "mixtures":
-            text = _table_of_mixtures(releases)
+            text = _table_of_mixtures(results)
         else:
             text = table_of([row(case, results[case.name]) for case in cases])
-        write_markdown(page, mark, f"{text}\n{_footer([results[case.name] for case in cases])}")
+        footer = _footer([results[case.name] for case in cases])
+        publish(None if mark in UNPUBLISHED else page, mark, text, origin=footer)
 
 
 def _footer(runs_of_cases: list[list[Run]]) -> str:

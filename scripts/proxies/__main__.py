@@ -28,7 +28,7 @@ HEADINGS: Final = (
     *("proxy", "cores per node", "method", "closed loop, per second"),
     *(
         "offered, times that",
-        "served, of the closed loop",
+        "served",
         "neither success nor 429",
         "failed 2 s later",
     ),

@@ -141,7 +141,7 @@ def main(count: int, rounds: int, page: Path | None) -> None:
             for title, (workers, clients) in CELERY_LOADS.items()
         }
     settings = f"Medians of {rounds} rounds of {count}."
-    publish(page, "commands", _commands_table(commands), settings)
+    publish(page, "redis-commands", _commands_table(commands), settings)
     publish(page, "celery", _celery_table(celery), settings)
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from scripts.common.machine import measured_with
-from scripts.common.page import page_option, publish, table, write_markdown
+from scripts.common.page import page_option, publish, table
 from scripts.common.runner import dir_option, measuring
 from scripts.size.calls import Figures, rounded
 from scripts.size.cold_disk import measure_cold
@@ -34,8 +34,13 @@ STORES: Final[dict[str, Callable[[Path, int], Figures]]] = {
 }
 PARTS: Final = (*STORES, "cold")
 DEFAULT_PARTS: Final = tuple(part for part in PARTS if part != "large")
-TABLES: Final = {"node": ("node",), "embedded": ("embedded", "sqlite3"), "large": ("large",)}
-"""The stores in each table of the page."""
+TABLES: Final = {
+    "size-node": ("node",),
+    "size-embedded": ("embedded", "sqlite3"),
+    "size-large": ("large",),
+}
+"""The stores in each table."""
+UNPUBLISHED: Final = ("size-embedded",)
 
 
 @click.command()
@@ -74,33 +79,31 @@ def main(
             with measuring(parent) as directory:
                 result = {"source": measured_with(), "figures": STORES[store](directory, keys)}
             (out / store / f"{keys}.json").write_text(json.dumps(result, indent=2))
-    for mark, stores in TABLES.items():
-        if text := _table_of(out, stores):
-            click.echo(f"{text}\n")
-            if page is not None:
-                write_markdown(page, mark, text)
+    publish_kept(page, out)
     if "cold" in parts:
         with measuring(parent) as directory:
             text = measure_cold(directory)
-        publish(page, "cold", text, f"The load average was {os.getloadavg()[1]:.1f}.")
+        publish(page, "size-cold", text, f"The load average was {os.getloadavg()[1]:.1f}.")
 
 
-def _table_of(out: Path, stores: tuple[str, ...]) -> str:
-    """Format the kept results of these stores, or return an empty text if there are none."""
-    results = {
-        f"{store}, {int(file.stem):,}": json.loads(file.read_text())
-        for store in stores
-        for file in sorted((out / store).glob("*.json"), key=lambda file: int(file.stem))
-    }
-    if not results:
-        return ""
-    columns = [result["figures"] for result in results.values()]
-    rows = dict.fromkeys(row for column in columns for row in column)
-    lines = [
-        [row, *(rounded(each[row]) if row in each else "" for each in columns)] for row in rows
-    ]
-    sources = dict.fromkeys(result["source"] for result in results.values())
-    return "\n".join([table(["keys", *results], lines), *sources])
+def publish_kept(page: Path | None, out: Path) -> None:
+    """Publish each table for which results are kept, with a column for each store and size."""
+    for mark, stores in TABLES.items():
+        results = {
+            f"{store}, {int(file.stem):,}": json.loads(file.read_text())
+            for store in stores
+            for file in sorted((out / store).glob("*.json"), key=lambda file: int(file.stem))
+        }
+        if not results:
+            continue
+        columns = [result["figures"] for result in results.values()]
+        rows = dict.fromkeys(row for column in columns for row in column)
+        lines = [
+            [row, *(rounded(each[row]) if row in each else "" for each in columns)] for row in rows
+        ]
+        origin = " ".join(dict.fromkeys(result["source"] for result in results.values()))
+        figures = table(["keys", *results], lines)
+        publish(None if mark in UNPUBLISHED else page, mark, figures, origin=origin)
 
 
 if __name__ == "__main__":

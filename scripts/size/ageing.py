@@ -11,7 +11,7 @@ import click
 
 import kvstore
 from kvstore import recipes
-from scripts.common.page import page_option, publish, table
+from scripts.common.page import publish, table
 from scripts.common.processes import wait_for_compactions
 from scripts.common.runner import measuring
 
@@ -62,15 +62,14 @@ WORKLOADS: Final = {
     show_default=True,
     help="Size of the smaller store. The other one is ten times as large.",
 )
-@page_option
-def main(megabytes: int, page: Path | None) -> None:
+def main(megabytes: int) -> None:
     """Run sessions, a queue and a time series beside data that does not change."""
     lines: list[list[str]] = []
     for size in (megabytes, 10 * megabytes):
         with measuring() as directory:
             lines += _measure(directory, size)
     headings = ["unchanged data", "workload", "written", "disk use", "files", "first page"]
-    publish(page, "ageing", table(headings, lines), "The first page is in CPU time.")
+    publish(None, "ageing", table(headings, lines), "The first page is in CPU time.")
 
 
 def _measure(path: Path, megabytes: int) -> Iterator[list[str]]:

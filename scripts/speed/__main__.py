@@ -20,7 +20,7 @@ from scripts.common.cluster import NODES
 from scripts.common.figures import Meter, Row, table
 from scripts.common.loops import WRK_MISSING
 from scripts.common.machine import examine
-from scripts.common.page import page_option, with_figures
+from scripts.common.page import publish
 from scripts.common.runner import dir_option, measuring
 from scripts.speed.loaded_cluster import loaded_cluster
 from scripts.speed.phases import NEEDS_WRK, PHASES
@@ -54,7 +54,6 @@ own event loop for the tasks), or wrk with one node for HTTP."""
     multiple=True,
     help=f"Run only this phase; repeatable. One of: {', '.join(PHASES)}.",
 )
-@page_option
 @click.option(
     "--keys",
     "key_count",
@@ -68,7 +67,6 @@ own event loop for the tasks), or wrk with one node for HTTP."""
 def bench(
     seconds: float,
     names: tuple[str, ...],
-    page: Path | None,
     key_count: int,
     parent: Path | None,
     durability: str,
@@ -86,13 +84,9 @@ def bench(
         setting = (
             f"{NODES} nodes, durability {durability}, {key_count:,} keys, {seconds:g} s per phase"
         )
-        conditions = [*machine.lines(), f"cluster      {setting}", ""]
-        click.echo("\n".join(conditions))
         rows = measure(directory, chosen, seconds, key_count, durability)
-    figures = [table(rows), *notes, LEGEND]
-    click.echo("\n".join(figures))
-    if page is not None:
-        page.write_text(with_figures(page.read_text(), "figures", "\n".join(conditions + figures)))
+    figures = "\n".join([*machine.lines(), "", table(rows), *notes, LEGEND])
+    publish(None, "own", f"```text\n{figures}\n```", f"{setting}.")
 
 
 def measure(

@@ -77,7 +77,8 @@ def main(release: str | None, rounds: int, streams: tuple[int, ...], page: Path 
         for name, results in figures.items()
     ]
     headings = ["CPU time in µs", *(f"a chunk, {count} streams" for count in streams), "a request"]
-    publish(page, "gateway", table(headings, rows), f"Medians of {rounds} rounds.")
+    settings = f"Medians of {rounds} rounds."
+    publish(None if release else page, "gateway", table(headings, rows), settings)
 
 
 def _start(stack: ExitStack, directory: Path, url: str, release: str | None) -> list[Candidate]:

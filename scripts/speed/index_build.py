@@ -20,7 +20,7 @@ import kvstore
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster, running
 from scripts.common.figures import calls_needed, percentile
 from scripts.common.loops import PhaseFailed
-from scripts.common.page import page_option, publish, table
+from scripts.common.page import publish, table
 from scripts.common.runner import dir_option, measuring
 from scripts.compare.background import wait_until_idle
 from scripts.compare.etcd import Etcd
@@ -58,10 +58,7 @@ ETCD: Final = "etcd"
 )
 @click.option("--idle-wait", default=60.0, help="Longest wait for compactions, in seconds.")
 @dir_option
-@page_option
-def main(
-    key_count: int, seconds: int, idle_wait: float, parent: Path | None, page: Path | None
-) -> None:
+def main(key_count: int, seconds: int, idle_wait: float, parent: Path | None) -> None:
     """Measure the latency of gets during the build of the ordered index, beside etcd."""
     keys = shuffled_keys(key_count)
     latencies_ms: dict[str, list[float]] = defaultdict(list)
@@ -104,7 +101,7 @@ def main(
         f"{table(headings, lines)}\nThe build over {key_count:,} keys took {build_s:.0f} s: "
         f"{key_count / build_s:,.0f} keys a second on each node.\n"
     )
-    publish(page, "build", text, f"One run, beside {version}.")
+    publish(None, "index-build", text, f"One run, beside {version}.")
 
 
 def timed_gets(get: Get, keys: Sequence[str]) -> list[float]:

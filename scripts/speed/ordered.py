@@ -1,13 +1,12 @@
 """Measure what the ordered index gains and costs: `make bench NAME=ordered`.
 
-Three set-ups run side by side (`scripts.speed.side_by_side`): 0.11, which is the last release
-without the index, and this checkout with the index disabled and with a ready one.
+Two set-ups run side by side (`scripts.speed.side_by_side`): one with the index disabled, and one
+with a ready index.
 """
 
 from __future__ import annotations
 
 import random
-from contextlib import ExitStack
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +14,7 @@ import click
 
 import kvstore
 from scripts.common.cluster import CLIENT_TIMEOUT_S
-from scripts.common.earlier_release import CHECKOUT, RELEASE_0_11, installed_source_of
+from scripts.common.earlier_release import CHECKOUT
 from scripts.common.loops import TASKS
 from scripts.common.page import page_option, publish, table
 from scripts.common.runner import dir_option, measuring
@@ -52,12 +51,8 @@ WRITES: Final = {
     pages.INSERTS: f"new keys in batches of {pages.BATCH_KEYS}",
     EMBEDDED_LOAD: f"embedded: new keys in batches of {LOAD_BATCH_KEYS:,}",
 }
-"""These get new clusters, because the writes of 0.11 are slower once it has cached pages."""
 TITLES: Final = READS | WRITES
-HEADINGS: Final = [
-    "workload", "0.11, per second", "rate, no index", "rate, index", "CPU time, no index",
-    "CPU time, index",
-]  # fmt: skip
+HEADINGS: Final = ["workload", "per second, no index", "rate with it", "CPU time with it"]
 
 
 @click.command(context_settings={"show_default": True})
@@ -66,7 +61,7 @@ HEADINGS: Final = [
     "names",
     type=click.Choice(list(TITLES)),
     multiple=True,
-    help="Run only this phase, and leave the page unchanged; repeatable.",
+    help="Run only this phase; repeatable.",
 )
 @click.option("--rounds", type=click.IntRange(1), default=9)
 @click.option(
@@ -83,47 +78,37 @@ def main(
     parent: Path | None,
     page: Path | None,
 ) -> None:
-    """Compare ordered reads and writes with those of 0.11, with and without the ordered index."""
+    """Compare ordered reads and writes with and without the ordered index."""
     plan = Plan(shuffled_keys(keys), rounds, seconds)
     settings = f"Median and range of {rounds} rounds, with {keys:,} keys."
     with measuring(parent) as directory:
-        source = installed_source_of(RELEASE_0_11, directory / "source")
-        lines = []
-        for group, phases in (("reads", READS), ("writes", WRITES)):
-            if chosen := [name for name in phases if name in names or not names]:
-                lines += measure(chosen, source, directory / group, plan)
-        text = table(HEADINGS, lines)
+        lines = measure([name for name in TITLES if name in names or not names], directory, plan)
+        publish(None, "ordered", table(HEADINGS, lines), settings)
         if not names:
-            text += f"\n{space_table(directory, plan.keys)}"
-    publish(None if names else page, "ordered", text, settings)
+            publish(page, "index-space", space_table(directory, plan.keys))
 
 
-def measure(phases: Sequence[str], source: Path, directory: Path, plan: Plan) -> list[list[str]]:
-    """Start the three set-ups, and return a line of the table for each phase."""
-    setups = [(source, "old", None), (CHECKOUT, "plain", False), (CHECKOUT, "indexed", True)]
+def measure(phases: Sequence[str], directory: Path, plan: Plan) -> list[list[str]]:
+    """Start both set-ups, and return a line of the table for each phase."""
     lines = []
-    with ExitStack() as stack:
-        sides = [
-            stack.enter_context(running_side(tree, directory / name, plan, ordered_index=index))
-            for tree, name, index in setups
-        ]
+    with (
+        running_side(CHECKOUT, directory / "plain", plan, ordered_index=False) as plain,
+        running_side(CHECKOUT, directory / "indexed", plan, ordered_index=True) as indexed,
+    ):
         for phase in phases:
-            lines.append([TITLES[phase], *cells(run_rounds(sides, phase, plan.rounds))])
+            lines.append([TITLES[phase], *cells(run_rounds([plain, indexed], phase, plan.rounds))])
             click.echo(" | ".join(lines[-1]), err=True)
     return lines
 
 
 def cells(sides: Sequence[Sequence[Figures]]) -> list[str]:
-    """Format the rate of the first side, and the rates and CPU times of the others beside it."""
-    old_rates, *rates = ([each.per_second for each in side] for side in sides)
-    old_us, *times_us = (
+    """Format the rate without the index, and the ratios of rate and CPU time with it."""
+    plain_rates, rates = ([each.per_second for each in side] for side in sides)
+    plain_us, times_us = (
         [each.nodes_cpu_us + each.client_cpu_us for each in side] for side in sides
     )
-    return [
-        f"{median(old_rates):,.0f}",
-        *(ratio_cell(side, old_rates) for side in rates),
-        *(ratio_cell(side, old_us) for side in times_us),
-    ]
+    ratios = ratio_cell(rates, plain_rates), ratio_cell(times_us, plain_us)
+    return [f"{median(plain_rates):,.0f}", *ratios]
 
 
 def space_table(directory: Path, numbered: Sequence[str]) -> str:

@@ -1,31 +1,23 @@
 """Compare the nodes' CPU time for a key with that of a release: `make bench NAME=release`.
 
-`scripts.speed.side_by_side` has the method. Only the ratios go into the manual, which takes its CPU
-times from `scripts.compare`.
+`scripts.speed.side_by_side` has the method. This is a check before a release, so its table is not
+published. A row can differ by a sixth between runs: repeat one that looks slower with `--only`.
 """
 
 from __future__ import annotations
 
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
-from scripts.common.earlier_release import (
-    CHECKOUT,
-    LAST_RELEASE,
-    installed_source_of,
-    number_of,
-)
-from scripts.common.page import page_option, publish, table
+from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, installed_source_of, number_of
+from scripts.common.page import publish, table
 from scripts.common.runner import measuring
 from scripts.speed.indexing import make_index_ready
 from scripts.speed.pages import PAGE_PHASES
 from scripts.speed.phases import PHASES, shuffled_keys
 from scripts.speed.side_by_side import Plan, ratio_cell, run_rounds, running_side
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 WITH_INDEX: Final = ("scan-10", *PAGE_PHASES)
 """These run after all other phases, with a ready ordered index in each release that has one."""
@@ -43,10 +35,7 @@ CHOSEN: Final = (
 @click.option("--rounds", type=click.IntRange(1), default=21)
 @click.option("--seconds", type=float, default=0.25, help="Length of a phase.")
 @click.option("--keys", type=click.IntRange(1_000, 1_000_000), default=100_000)
-@page_option
-def main(
-    release: str, names: tuple[str, ...], rounds: int, seconds: float, keys: int, page: Path | None
-) -> None:
+def main(release: str, names: tuple[str, ...], rounds: int, seconds: float, keys: int) -> None:
     """Compare with the commit RELEASE (default: the last release)."""
     plan = Plan(shuffled_keys(keys), rounds, seconds)
     lines = []
@@ -72,7 +61,7 @@ def main(
                 lines.append([name, ratio_cell(today_us, before_us)])
     headings = ["workload", f"CPU time relative to {number}"]
     settings = f"Median and range of {rounds} rounds, compared with commit {release}."
-    publish(page, "release", table(headings, lines), settings)
+    publish(None, "release", table(headings, lines), settings)
 
 
 if __name__ == "__main__":

@@ -345,11 +345,11 @@ def main(
     """Run the benchmark."""
     with measuring(parent) as folder:
         if not parts or "costs" in parts:
-            publish(page, "costs", costs(folder, rounds), f"{rounds} rounds.")
+            publish(page, "tables", costs(folder, rounds), f"{rounds} rounds.")
         if not parts or "nodes" in parts:
-            publish(page, "nodes", nodes(folder, rounds), f"{rounds} rounds.")
+            publish(None, "tables-nodes", nodes(folder, rounds), f"{rounds} rounds.")
         if not parts or "size" in parts:
-            publish(page, "size", size(folder, records), "An embedded store.")
+            publish(None, "tables-size", size(folder, records), "An embedded store.")
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ from scripts.compare.ringkv import RingKV
 from scripts.compare.rounds import Rounds, Sample
 from scripts.compare.sorted_pages import async_pages_phase, pages_phase
 from scripts.compare.store import Entrant
-from scripts.compare.summary import MARK, README_ROWS, readme_table, summary
+from scripts.compare.summary import MARK, README_WORKLOADS, WORKLOADS, summary, write_summary
 from scripts.compare.transfers import ACCOUNTS, BALANCE
 from tests.support.paths import ROOT
 
@@ -106,42 +106,63 @@ def test_the_readme_has_the_figures_of_the_comparison() -> None:
     assert with_markdown(readme, MARK, summary(ROOT)) == readme
 
 
-def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
-    rates = {"ringkv": 3_000, "etcd": 900}
-    cases = "transfer", "transfer-32-tasks"
-    samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
-    comparison = page(Comparison(MACHINE, samples=samples), [])
-    kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)])
-    assert "32 callers | **3,000** | 900 |\n" in readme_table(comparison, kills)
-    assert "is killed (s) | 0.25 | - |\n" in readme_table(comparison, kills)
-    assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
+def published(checkout, samples, waits=(), latency=(), fault_machine=MACHINE):
+    """Publish the reports of a run, and return the manual's two pages and the README."""
+    reports = {
+        checkout / "comparison.md": page(Comparison(MACHINE, samples=samples, latency=latency), []),
+        checkout / "faults.md": faults.page(fault_machine, [], [], waits),
+    }
+    for file, text in reports.items():
+        file.write_text(text)
+    write_summary(reports)
+    pages = "docs/benchmarks.md", "docs/benchmarks/faults.md", "README.md"
+    return [" ".join((checkout / name).read_text().split()) for name in pages]
 
 
-def test_the_summary_shows_the_fastest_batches_of_redis() -> None:
-    rates = {"ringkv": 30, "redis": 20, "redis MSET/MGET": 50}
-    samples = [sample(name, 0, rate, 1.0, "put_many-100") for name, rate in rates.items()]
-    comparison = page(Comparison(MACHINE, samples=samples), [])
-    text = readme_table(comparison, faults.page(MACHINE, [], [], []))
-    assert "| 30 | **50** |" in text
-    assert "The keys of a Redis batch share a slot" in " ".join(text.split())
+def samples_of(rates, cases=WORKLOADS):
+    return [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
 
 
-def test_the_summary_has_ringkv_twice_and_one_figure_in_each_cell() -> None:
-    rates = {"postgres": 50, "ringkv-one-slot": 70, "ringkv": 10}
-    cases = README_ROWS.values()
-    samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
-    comparison = page(Comparison(MACHINE, samples=samples), [])
-    text = readme_table(comparison, faults.page(MACHINE, [], [], []))
-    assert "| ringkv, 256 slots | ringkv, one slot | PostgreSQL |" in text
-    assert text.count("| 10 | **70** | 50 |\n") == len(README_ROWS)
+def test_the_readme_has_only_the_default_cluster_and_a_few_rows(checkout) -> None:
+    samples = samples_of({"postgres": 50, "ringkv-one-slot": 70, "ringkv": 10})
+    latency = [LatencyRow("put", "ringkv", [1, 2, 9]), LatencyRow("put", "postgres", [1, 3, 9])]
+    manual, _, readme = published(checkout, samples, latency=latency)
+    assert manual.count("| 10 | 70 | 50 |") == len(WORKLOADS)
+    assert "| put, p99 (ms) | 2.00 | - | 3.00 |" in manual
+    assert "| ringkv | PostgreSQL |" in readme
+    assert readme.count("| 10 | **50** |") == len(README_WORKLOADS)
 
 
-def summary_of(samples, kills=()):
-    comparison = page(Comparison(MACHINE, samples=samples), [])
-    return " ".join(readme_table(comparison, faults.page(MACHINE, [], [], kills)).split())
+def test_the_readme_has_the_waits_of_the_fastest_failover_on_the_same_machine(checkout) -> None:
+    samples = samples_of({"ringkv": 10, "mongodb": 20, "mongodb, majority reads": 90})
+    waits = [
+        faults.FaultRow("mongodb", "kill -9", 11, 0, 9, 1_000),
+        faults.FaultRow("mongodb", "freeze", 12, 0, 9, 1),
+        faults.FaultRow("mongodb, election timeout 1 s", "kill -9", 2, 0, 9, 0),
+    ]
+    _, manual, readme = published(checkout, samples, waits)
+    assert "| mongodb | 11.00 | 12.00 | 1,001 |" in manual
+    assert "| sorted scans of 100 keys | 10 | **20** |" in readme
+    assert "is killed (s) | - | 2.00 |" in readme
+    assert "The failover timeout of MongoDB is lowered" in readme
+    *_, readme = published(checkout, samples, waits, fault_machine=replace(MACHINE, cpu="another"))
+    assert "is killed (s)" not in readme
 
 
-def test_stores_are_level_unless_one_wins_every_round() -> None:
+def test_the_summary_shows_the_fastest_batches_of_redis(checkout) -> None:
+    samples = samples_of({"ringkv": 30, "redis": 20, "redis MSET/MGET": 50}, ["put_many-100"])
+    *_, readme = published(checkout, samples)
+    assert "| 30 | **50** |" in readme
+    assert "The keys of a Redis batch share a slot" in readme
+
+
+def test_a_run_without_the_published_workloads_changes_no_page(checkout) -> None:
+    before = {file: file.read_text() for file in checkout.rglob("*.md")}
+    published(checkout, samples_of({"ringkv": 30}, ["ycsb-A"]))
+    assert {file: file.read_text() for file in before} == before
+
+
+def test_stores_are_level_unless_one_wins_every_round(checkout) -> None:
     rounds = {"ringkv": (10, 20, 30), "ringkv-one-slot": (9, 40, 50), "etcd": (9, 19, 29)}
     samples = [
         sample(name, number, rate, 1.0, "get")
@@ -149,31 +170,8 @@ def test_stores_are_level_unless_one_wins_every_round() -> None:
         for number, rate in enumerate(rates)
     ]
     assert "| level: 0.60 (0.50 to 1.11) |" in page(Comparison(MACHINE, samples=samples), [])
-    assert "| 20 | ≈**40** | 19 |" in summary_of(samples)
-
-
-def test_the_summary_has_the_slower_reads_in_its_table_and_the_faster_ones_below() -> None:
-    rates = {"ringkv": 10, "mongodb": 20, "mongodb, majority reads": 90}
-    cases = README_ROWS.values()
-    samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
-    samples.append(sample("ringkv", 0, 30, 1.0, "sorted-page-100-repeated"))
-    waits_s = {"mongodb": 11, "mongodb, election timeout 1 s": 2}
-    kills = [faults.FaultRow(name, "kill -9", wait_s, 0, 9, 0) for name, wait_s in waits_s.items()]
-    text = summary_of(samples, kills)
-    assert "| sorted scans of 100 keys | 10 | **20** |" in text
-    assert "MongoDB is much faster if its reads may return old values" in text
-    assert "is killed (s) | - | 2.00 |" in text
-    assert "The failover timeout of MongoDB is lowered" in text
-
-
-def test_the_summary_has_the_p99_of_single_puts_and_the_wait_beside_a_frozen_node():
-    samples = [sample(name, 0, 10, 1.0, "put") for name in ("ringkv", "etcd")]
-    latency = [LatencyRow("put", "ringkv", [1, 2, 9]), LatencyRow("put", "etcd", [1, 3, 9])]
-    comparison = page(Comparison(MACHINE, samples=samples, latency=latency), [])
-    frozen = faults.page(MACHINE, [], [], [faults.FaultRow("etcd", "freeze", 2, 0, 9, 0)])
-    text = readme_table(comparison, frozen)
-    assert "| put, p99 (ms) | 2.00 | 3.00 |" in text
-    assert "a node hangs (s) | - | 2.00 |" in text
+    manual, *_ = published(checkout, samples)
+    assert "| 20 | ≈40 | 19 |" in manual
 
 
 def test_first_visits_are_far_from_all_pages_that_were_read_before() -> None:
@@ -219,7 +217,7 @@ def test_each_key_is_filled_once() -> None:
 def test_one_slot_runs_the_cases_of_the_readme_but_none_with_a_tag(tmp_path: Path) -> None:
     [entrant] = STORES["ringkv-one-slot"](tmp_path).entrants
     names = {name for name, case in CASES.items() if entrant.runs(case)}
-    assert names >= {*README_ROWS.values(), "ycsb-E-32-tasks", "get_many-100"}
+    assert names >= {*README_WORKLOADS, "ycsb-E-32-tasks", "get_many-100"}
     assert names.isdisjoint({"transfer-one-tag", "ycsb-E-one-tag", "put-64KiB"})
 
 
@@ -470,10 +468,10 @@ def test_errors_of_one_store_do_not_affect_the_others(no_waiting) -> None:
 
 
 def test_a_failed_part_loses_no_other_and_can_be_repeated(
-    no_waiting, monkeypatch, tmp_path
+    no_waiting, monkeypatch, tmp_path, checkout
 ) -> None:
     def run(*options):
-        return CliRunner().invoke(compare, ["--out", str(tmp_path), *options])
+        return CliRunner().invoke(compare, ["--out", str(tmp_path), "--publish", *options])
 
     main = "scripts.compare.__main__"
     monkeypatch.setattr("scripts.common.runner.exit_on_signals", lambda: None)

@@ -11,14 +11,13 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from scripts.common.earlier_release import CHECKOUT
 from scripts.common.loops import PhaseFailed
 from scripts.overload.cases import CURVES, MIXTURES, PARTS, Case, LightFigures, Run
 from scripts.overload.cpu_limit import CpuLimit
 from scripts.overload.generator import Call, Load, Record, figures_of
 from scripts.overload.light_callers import CALLS_PER_S, light_figures_of
 from scripts.overload.mixtures import clearly_worse
-from scripts.overload.report import TABLES, THIS, row, write_page
+from scripts.overload.report import TABLES, publish_all, row
 from scripts.overload.runs import check
 
 CASE = Case("puts", rate=8, seconds=2)
@@ -121,22 +120,23 @@ def test_each_case_is_measured_once_and_shown():
     assert sorted(measured) == sorted({case.name for cases in shown for case in cases})
 
 
-def test_only_complete_tables_are_renewed(tmp_path):
-    page = tmp_path / "overload.md"
-    page.write_text((CHECKOUT / "docs/benchmarks/overload.md").read_text())
+def test_only_complete_tables_are_renewed(checkout):
+    page = checkout / "docs/benchmarks/faults.md"
     cases = PARTS["bursts"].cases + PARTS["one-node"].cases
-    write_page(page, {THIS: {case.name: [run_of()] for case in cases}})
-    assert page.read_text().count("Measured. One run.") == 1
+    publish_all(page, {case.name: [run_of()] for case in cases})
+    assert [file.name for file in (checkout / "build").iterdir()] == ["bursts.md"]
+    assert "Measured. One run." not in page.read_text()
 
 
-def test_the_table_of_mixtures_shows_each_release_that_has_all_columns(tmp_path):
-    page = tmp_path / "overload.md"
-    page.write_text((CHECKOUT / "docs/benchmarks/overload.md").read_text())
+def test_a_whole_run_renews_the_plot_and_both_tables_of_the_manual(checkout, monkeypatch):
+    monkeypatch.setattr("scripts.overload.report.draw", lambda _, file: file.write_text("a plot"))
+    page = checkout / "docs/benchmarks/faults.md"
     runs = [mixture_run(failed_percent) for failed_percent in (0, 30, 10)]
-    results = {case.name: runs for case in MIXTURES}
-    write_page(page, {THIS: results, "0.1.0": results, "0.2.0": {MIXTURES[0].name: runs}})
-    assert "| HTTP | 0.1.0 | 10 (0 to 30) %, 1.0 s |" in page.read_text()
-    assert "| 0.2.0 |" not in page.read_text()
+    publish_all(page, {case.name: runs for part in PARTS.values() for case in part.cases})
+    assert page.with_name("overload.svg").read_text() == "a plot"
+    assert page.read_text().count("Measured. Median and range of 3 runs.") == 3
+    assert "| HTTP | 10 (0 to 30) %, 1.0 s |" in page.read_text()
+    assert "| puts: 5x | 100 | 6,250 | 0.7 |" in page.read_text()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's CPU clocks")

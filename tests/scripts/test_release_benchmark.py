@@ -1,4 +1,4 @@
-"""The comparisons with an earlier release."""
+"""The comparisons of clusters that run side by side."""
 
 import re
 import subprocess
@@ -24,17 +24,10 @@ def test_first_visits_are_far_from_all_other_pages():
         page_groups(shuffled_keys(2_000), rounds=10)
 
 
-def test_each_set_up_is_compared_with_the_old_release_in_the_same_round():
-    old = [Figures(100, 30, 10), Figures(10, 300, 100)]
-    plain = [Figures(100, 20, 20), Figures(20, 150, 50)]
-    indexed = [Figures(300, 5, 5), Figures(30, 50, 50)]
-    assert cells([old, plain, indexed]) == [
-        "55",
-        "1.50 (1.00 to 2.00)",
-        "3.00 (3.00 to 3.00)",
-        "0.75 (0.50 to 1.00)",
-        "0.25 (0.25 to 0.25)",
-    ]
+def test_the_index_is_compared_with_its_absence_in_the_same_round():
+    plain = [Figures(100, 30, 10), Figures(10, 300, 100)]
+    indexed = [Figures(100, 20, 20), Figures(20, 150, 50)]
+    assert cells([plain, indexed]) == ["55", "1.50 (1.00 to 2.00)", "0.75 (0.50 to 1.00)"]
 
 
 def test_a_disabled_index_fails_a_measurement_that_needs_it():

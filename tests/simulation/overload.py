@@ -1,4 +1,4 @@
-"""The table "Too little CPU time" of docs/benchmarks/overload.md, in virtual time.
+"""The table "Overload" of docs/benchmarks/faults.md, in virtual time.
 
     python -m tests.simulation.overload --nodes 3 --seeds 3 200 1000
 

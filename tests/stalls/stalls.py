@@ -15,7 +15,7 @@ import time
 
 import click
 
-from scripts.common.page import page_option, table, write_markdown
+from scripts.common.page import page_option, publish, table
 from tests.stalls import network
 from tests.stalls.column import run_column
 from tests.stalls.faults import FAULTS
@@ -64,10 +64,8 @@ def check_table(row_pattern, column_pattern, page):
         columns[fault] = {name: str(worst(of_row)) for name, of_row in verdicts.items()}
         failures += [f"{name} / {fault}" for name in dict.fromkeys(failed)]
     lines = [[row.name, *(columns[fault][row.name] for fault in faults)] for row in rows]
-    text = table(["", *faults], lines)
-    click.echo(f"\n{text}")
-    if page:
-        write_markdown(page, "stalls", text)
+    click.echo()
+    publish(page, "stalls", table(["", *faults], lines))
     return failures
 
 

@@ -1,4 +1,4 @@
-"""Measure backup and restore of many small keys and of large values, for docs/benchmarks/backup.md.
+"""Measure backup and restore of many small keys and of large values: `make bench NAME=backup`.
 
 Eight callers put and get small values all the time, on a client of their own. First they are alone,
 then beside a backup. The restore goes into a new cluster, after the first one was deleted. So the
@@ -279,7 +279,7 @@ def main(
         if count or mib:
             with measuring(parent) as directory:
                 columns[title] = measure(directory, count, mib, quiet_seconds)
-    publish_columns(page, "cluster", columns)
+    publish_columns(page, "backup", columns)
     columns = {}
     slots = (slot_mb * 1_000_000 // SLOT_VALUE_BYTES, SLOT_VALUE_BYTES), (slot_keys, VALUE_BYTES)
     for count, value_bytes in slots:
@@ -287,16 +287,16 @@ def main(
             with measuring(parent) as directory:
                 title = f"{count:,} keys of {value_bytes:,} bytes"
                 columns[title] = measure_slot(directory, count, value_bytes)
-    publish_columns(page, "slot", columns)
+    publish_columns(None, "backup-slot", columns)
     if point_keys:
         with measuring(parent) as directory:
             column = measure_points(directory, point_keys, points, write_seconds)
-        publish_columns(page, "points", {"result": column})
+        publish_columns(page, "backup-points", {"result": column})
     if history_days:
         with measuring(parent) as directory:
             column = measure_history(directory, history_days)
         figures = table(["", "CPU time, peak memory"], column.items())
-        publish(page, "history", figures, "The folder is local.")
+        publish(None, "backup-history", figures, "The folder is local.")
 
 
 if __name__ == "__main__":
