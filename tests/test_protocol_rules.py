@@ -7,7 +7,7 @@ import pytest
 from tests.support.paths import ROOT
 
 INTERNALS = ROOT / "docs/internals"
-PAGES = ("protocol.md", "transactions.md", "liveness.md")
+PAGES = ("protocol.md", "transactions.md")
 CITATION = re.compile(
     r"(?:\bR|\btest_r|\b[Rr]ules?[\s#]+)"
     r"(\d+(?:(?:,|[\s#]+(?:and|or|to))[\s#]+\d+)*)(?![^\W_])"

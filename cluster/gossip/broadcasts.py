@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 ACCUSATION_SENDS = 3
 """How often a node sends an accusation. Three sends reach nearly all nodes, and more do not detect
-deaths earlier (`docs/internals/gossip.md`)."""
+deaths earlier."""
 
 CONFIRMATION_SENDS = 2
 """How often a node sends a confirmation of an accusation. Two sends reach most nodes."""

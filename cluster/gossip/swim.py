@@ -11,7 +11,7 @@ repairs what was lost.
 Sources: Das, Gupta and Motivala, SWIM, DSN 2002; Dadgar, Phillips and Currey, Lifeguard,
 arXiv:1707.00788 (local health, suspicion by confirmation, and the buddy rule: a ping to a suspected
 member tells it of the suspicion). The work of a node in a period does not depend on the number of
-members (`docs/internals/gossip.md`).
+members (`docs/internals/architecture.md`).
 
 Deviations from SWIM:
 

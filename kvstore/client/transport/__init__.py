@@ -10,5 +10,5 @@
     TLS                    tls_socket
     watches                socket_links        stream_links            watch_decoder
 
-`docs/internals/requests.md` says what each of their mechanisms protects.
+`docs/internals/architecture.md` lists their mechanisms.
 """
