@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from kvstore.redis.storage.store import Store
 
 PARTITIONS_KEPT_MAX: Final = 1_024
-"""Above this number of partitions, a spread database discards the idle ones."""
+"""After this many new partitions, a spread database discards the idle ones."""
 
 PAGE_KEYS: Final = 1_000
 """Number of keys that one request lists."""
@@ -63,6 +63,8 @@ class Database:
         self._main = main
         self._partitions: dict[int, Partition] = {}
         """The other partitions of a spread database."""
+        self._busy_partitions = 0
+        """How many of them remained when the idle ones were last discarded."""
         self._prefix = heads_prefix(number, spread=spread)
         swept = [self._prefix] if spread else [tag_of(number) + kind for kind in (OWNER, DRAFT)]
         has_garbage = asyncio.Event()
@@ -99,8 +101,9 @@ class Database:
             return self._main
         found = self._partitions.get(number)
         if found is None:
-            if len(self._partitions) > PARTITIONS_KEPT_MAX:
+            if len(self._partitions) > self._busy_partitions + PARTITIONS_KEPT_MAX:
                 self._partitions = {n: p for n, p in self._partitions.items() if not p.idle}
+                self._busy_partitions = len(self._partitions)
             tag = tag_of(self.number, number)
             found = Partition(
                 self.store, tag, self._gateway, self._subscriptions, self.cursors, self._main

@@ -126,7 +126,7 @@ async def _execute(
     database = session.realm.database(number)
     await database.layout.claim()
     partition = database.partition([*names, *watched])
-    if any(where is not partition for where, _ in watched.values()):
+    if any(where.tag != partition.tag for where, _ in watched.values()):
         raise _too_many_databases()
 
     run_calls = Calls(calls)

@@ -29,6 +29,7 @@ from kvstore.redis.storage.records import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from kvstore.cluster.records import Record
     from kvstore.redis.storage.missing import Missing
     from kvstore.redis.storage.records import Node, PageId
     from kvstore.redis.storage.snapshots import Repair
@@ -130,13 +131,8 @@ class PageCache:
 
         versions = {}
         for name, record in zip(names, heads, strict=True):
-            if record is None:
-                cache.heads[name] = None
-                versions[name] = ABSENT
-            else:
-                value = decode_head(record.value)
-                cache.heads[name] = Head(value, record.expires_at_ms, record.version)
-                versions[name] = record.version
+            cache.heads[name] = head_of(record)
+            versions[name] = ABSENT if record is None else record.version
         cache.fresh.update(names)
         for page, record in zip(pages, records[len(names) :], strict=True):
             stored = None if record is None else decode_node(record.value)
@@ -233,6 +229,13 @@ def batch_of(tx: Transaction, versions: dict[bytes, bytes], tag: bytes) -> list[
         key = tag + OWNER + collection
         writes.append(Delete(key) if owner is None else Put(key, msgspec.Raw(encode(owner))))
     return writes
+
+
+def head_of(record: Record | None) -> Head | None:
+    """Decode the stored head of a key. None stands for an absent key."""
+    if record is None:
+        return None
+    return Head(decode_head(record.value), record.expires_at_ms, record.version)
 
 
 def version_of(head: Head | None) -> bytes:

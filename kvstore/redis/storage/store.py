@@ -12,10 +12,12 @@ from kvstore.client.lowlevel import (
     StreamTransport,
     Unsettled,
     operation_id_from_text,
+    read_records,
     refuse,
     shown,
+    validate_absent,
 )
-from kvstore.cluster.operations import Absent, Atomic, Conflict, Done, Found, Get
+from kvstore.cluster.operations import ABSENT, Absent, Atomic, Conflict, Done, Found, Get
 from kvstore.cluster.records import decode_record
 from kvstore.errors import AuthError
 from kvstore.redis.storage.clock import Clock
@@ -94,6 +96,42 @@ class Store:
             return [_record(await self._driver.execute(Get(key), key, deadline), key)], 1
         outcomes, snapshot_count = await self._driver.run(self._core.read_snapshot(keys, deadline))
         return [*map(_record, outcomes, keys)], snapshot_count
+
+    async def read_across_slots(
+        self, keys: list[bytes], timeout_s: float | None
+    ) -> list[Record | None]:
+        """Return the records of keys in any slots. They are read in any order.
+
+        Raises:
+            KVError: a key could not be read.
+        """
+        return await self._read_across_slots(keys, self._driver.deadline(timeout_s))
+
+    async def read_unchanged(
+        self, keys: list[bytes], timeout_s: float
+    ) -> list[Record | None] | None:
+        """Return the records that keys in any slots had at one moment; None if one may be changing.
+
+        The key logs must show no write of these keys between a validation before the read and one
+        after it (rule 33). Unlike a second read, that notices a key that came and went.
+
+        Raises:
+            KVError: a key could not be read.
+        """
+        deadline = self._driver.deadline(timeout_s)
+        run = self._driver.run
+        before = await run(validate_absent(self._core, deadline, keys, lambda _: ABSENT))
+        if before is None:
+            return None
+        (positions,) = before.positions
+        records = await self._read_across_slots(keys, deadline)
+        after = await run(validate_absent(self._core, deadline, keys, positions.__getitem__))
+        return records if after is not None and after.changed is None else None
+
+    async def _read_across_slots(self, keys: list[bytes], deadline: float) -> list[Record | None]:
+        self.reads += 1
+        found = await self._driver.run(read_records(self._core, deadline, keys))
+        return [None if (raw := found[key]) is None else decode_record(raw) for key in keys]
 
     async def keys(self, prefix: bytes) -> list[bytes]:
         """Return all keys that begin with `prefix`, which must contain a complete hash ``{tag}``.
