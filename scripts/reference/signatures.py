@@ -28,17 +28,17 @@ def function_signatures(function: Any) -> str:
         _wrap(head, _parameters(each), f" -> {each.returns}" if each.returns else "")
         for each in function.overloads or [function]
     ]
-    match function.overloads:
-        case [blocking, twin] if _is_twin(twin, blocking):
-            return f"{signatures[0]}\n# With an AsyncClient, it returns an {twin.returns}."
-        case [_, *_]:
-            return "\n".join(f"@overload\n{signature}" for signature in signatures)
+    if len(function.overloads or ()) == 2 and _are_twins(*function.overloads):
+        twin = function.overloads[1]
+        return f"{signatures[0]}\n# With an AsyncClient, it returns an {twin.returns}."
+    if function.overloads:
+        return "\n".join(f"@overload\n{signature}" for signature in signatures)
     return signatures[0]
 
 
-def _is_twin(overload: Any, blocking: Any) -> bool:
+def _are_twins(blocking: Any, twin: Any) -> bool:
     """Whether two overloads differ only in taking an `AsyncClient`, and in their result."""
-    words = [word.replace(": AsyncClient", ": Client") for word in _parameters(overload)]
+    words = [word.replace(": AsyncClient", ": Client") for word in _parameters(twin)]
     return words == _parameters(blocking)
 
 
