@@ -1,0 +1,1 @@
+"""Time each feature through each interface, beside its usual alternative."""
