@@ -29,7 +29,11 @@ def is_quorum(nodes: Container[NodeId], config: SlotConfig) -> bool:
     False
     """
     for members in config.sets:
-        if 2 * sum(map(nodes.__contains__, members)) <= len(members):
+        votes = 0  # a plain loop, because this runs for each read
+        for node in members:
+            if node in nodes:
+                votes += 1
+        if 2 * votes <= len(members):
             return False
     return bool(config.sets)
 

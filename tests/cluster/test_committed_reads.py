@@ -47,14 +47,14 @@ def one_by_one(c, key):
 def batched(c, key):
     node = c.nodes[c.leader(SLOT)]
     node.gets.clear()
-    node.table.reads.join_gets([key], "ticket", c.unix_ms)
+    node.table.reads.join_gets([key], "ticket", lambda: c.unix_ms)
     node.end_tick()
     c.deliver_all()
     return value_of(node.gets[0][1][0]) if node.gets else WAITS
 
 
 def on_another_thread(c, key):
-    records = c.nodes[1].table.reads.read_alone([key], c.unix_ms)
+    records = c.nodes[1].table.reads.read_alone([key], lambda: c.unix_ms)
     return WAITS if records is None else value_of(records[0])
 
 
@@ -142,7 +142,7 @@ def interrupted_read(c, keys, line, interruption):
     tracer = sys.gettrace()
     sys.settrace(trace)
     try:
-        records = c.nodes[1].table.reads.read_alone(keys, c.unix_ms)
+        records = c.nodes[1].table.reads.read_alone(keys, lambda: c.unix_ms)
     finally:
         sys.settrace(tracer)
     if next(lines) <= line:

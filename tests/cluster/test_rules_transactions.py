@@ -365,9 +365,9 @@ def test_r23_the_fast_paths_of_reads_see_locks():
     c.inject(1, 1, Step(1, lock))
     c.settle()
     reads = c.nodes[1].table.reads
-    assert not reads.join_gets([B2, B], object(), c.unix_ms)
-    assert reads.read_alone([B2, B], c.unix_ms) is None
-    assert reads.read_alone([B2], c.unix_ms) == [None]
+    assert not reads.join_gets([B2, B], object(), lambda: c.unix_ms)
+    assert reads.read_alone([B2, B], lambda: c.unix_ms) is None
+    assert reads.read_alone([B2], lambda: c.unix_ms) == [None]
     search = Scan(0, b"b", b"", 9, False, slots=array("H", [0, 1, 2]).tobytes())
     assert array("H", c.run(search).answer.empty).tolist() == [0, 2]
 

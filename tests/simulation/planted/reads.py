@@ -24,7 +24,7 @@ def get_ignores_deletes(patch):
 @plant(Search.GENERAL)
 def batched_gets_do_not_wait(patch):
     """R6: only gets that are read one by one wait for their writes."""
-    patch.setattr(reads, "_writes_above", lambda committed, records, held: [])
+    patch.setattr(reads, "_writes_above", lambda records, held: [])
 
 
 @plant(search=None)
@@ -44,7 +44,8 @@ def commit_during_read_counts(patch):
     """R6: gets on another thread accept what is committed at the end of the read."""
     writes_above = reads._writes_above
 
-    def bad(committed, records, held):
-        return writes_above([primary.committed for primary in held[1::3]], records, held)
+    def bad(records, held):
+        now = [(slot, primary, config, primary.committed) for slot, primary, config, _ in held]
+        return writes_above(records, now)
 
     patch.setattr(reads, "_writes_above", bad)

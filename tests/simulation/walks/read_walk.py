@@ -100,7 +100,7 @@ class ReadWalk:
     def get_together(self) -> None:
         """Do the same as a port does with gets that arrive together."""
         for to in self.primaries():
-            self.cluster.nodes[to].table.reads.join_gets([b"k"], self.newest(), 0)
+            self.cluster.nodes[to].table.reads.join_gets([b"k"], self.newest(), lambda: 0)
             self.cluster.nodes[to].end_tick()
 
     def forward(self) -> None:
@@ -115,7 +115,7 @@ class ReadWalk:
         if self.forwarded:
             newest, sender, to, votes = self.forwarded.pop(self.rng.randrange(len(self.forwarded)))
             node = self.cluster.nodes[to]
-            if node.table.reads.join_gets([b"k"], newest, 0, True, sender, votes):
+            if node.table.reads.join_gets([b"k"], newest, lambda: 0, True, sender, votes):
                 self.answered_at_once += bool(node.table.reads.ctx.out.found)
                 node.end_tick()
 

@@ -48,7 +48,7 @@ def test_gets_that_arrive_meanwhile_share_a_question(monkeypatch) -> None:
         Reads,
         "ask",
         lambda reads, now_ms: (
-            asked.append(sum(len(read.held) // 3 for read in reads.next)) or ask(reads, now_ms)
+            asked.append(sum(len(read.held) for read in reads.next)) or ask(reads, now_ms)
         ),
     )
     cluster = CalmCluster(16)
