@@ -7,6 +7,7 @@ import re
 import ssl
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -193,6 +194,8 @@ async def test_a_scan_shows_only_keys_that_the_token_may_read(certs, tmp_path):
             await db.put_many({f"{{t}}{letter}{n}": n for letter in "abcd" for n in range(2)})
             ranged = narrow.scan("{t}", start="{t}a1", reverse=True)
             assert [key async for key, _ in ranged] == ["{t}c1", "{t}c0", "{t}a1"]
+            with patch("kvstore.client.scanning.walk.SCAN_PAGE_KEYS_MAX", 3):
+                assert await narrow.count("{t}") == 4  # a page ends within the second prefix
             with pytest.raises(PartialFailure, match=r"has stopped.*may not write"):
                 await narrow.delete_prefix("{t}")
             assert (await narrow.count("{t}"), await db.delete_prefix("{t}")) == (4, 8)

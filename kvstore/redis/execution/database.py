@@ -116,6 +116,12 @@ class Database:
         """Number of blocked commands at this gateway, such as BRPOP."""
         return sum([partition.waiting for partition in (self._main, *self._partitions.values())])
 
+    async def size(self) -> int:
+        """Count the keys."""
+        if self.spread:  # no prefix selects the heads alone
+            return sum([len(names) async for names in self.all_names()])
+        return await self.store.client.count(self._prefix)
+
     async def all_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
         """Yield all keys with a prefix, page by page.
 

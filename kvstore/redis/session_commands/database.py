@@ -24,7 +24,7 @@ RANDOM_KEYS: Final = 1_000
 async def dbsize(session: Session) -> Any:
     """DBSIZE. It reads all keys."""
     database = await session.claimed_database()
-    return sum([len(names) async for names in database.all_names()])
+    return await database.size()
 
 
 @session_command("keys", 2, in_multi="twin")
