@@ -7,9 +7,10 @@ import asyncio
 import pytest
 from redis.exceptions import ResponseError
 
-from kvstore.errors import Unavailable
+from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.redis.execution import database
 from kvstore.redis.storage.records import HEAD
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
@@ -137,3 +138,31 @@ async def test_watch_outlasts_the_discarding_of_idle_partitions(gateways, port, 
         await (await gateways.client(port, db=1)).mset(dict.fromkeys(NAMES, 1))
         pipe.multi()
         assert await pipe.incr("count").execute() == [1]
+
+
+async def test_writes_share_a_commit_and_wake_blocked_commands(gateways, port, db, store):
+    await db.hset("hash", "a", 1)
+    popping = asyncio.create_task((await gateways.client(port, db=1)).brpop("list"))
+    counts = [f"INCR count:{number % 7}" for number in range(14)]
+    realm = await gateways.servers[0].gateway.realm()
+    await until(lambda: realm.database(1).waiting, "a blocked BRPOP")
+    before = store.batches
+    *numbers, refused, deleted = await replies_to(db, [*counts, "INCR hash", "DEL key:1 key:2 no"])
+    assert store.batches - before == 1
+    assert (numbers, deleted) == ([1] * 7 + [2] * 7, 2)
+    assert "WRONGTYPE" in refused
+    await replies_to(db, [*counts, "RPUSH list item"])
+    assert await popping == [b"list", b"item"]
+
+
+async def test_writes_with_an_unknown_outcome_are_not_repeated(db, store, monkeypatch):
+    commit = store.commit_across_slots
+
+    async def lose_the_reply(writes):
+        await commit(writes)
+        raise OutcomeUnknown("no reply", operation_id="")
+
+    monkeypatch.setattr(store, "commit_across_slots", lose_the_reply)
+    replies = await replies_to(db, [f"APPEND {name} !" for name in NAMES])
+    assert ["may have been carried out" in reply for reply in replies] == [True] * 12
+    assert await db.mget(NAMES) == [b"old!"] * 12

@@ -14,6 +14,7 @@ from kvstore.client.lowlevel import (
     operation_id_from_text,
     read_records,
     refuse,
+    routed,
     shown,
     validate_absent,
 )
@@ -157,9 +158,16 @@ class Store:
             OutcomeUnknown: the batch may have been written.
             KVError: nothing was written.
         """
+        return await self._commit(Atomic(writes))
+
+    async def commit_across_slots(self, writes: list[Write]) -> bool:
+        """Like `commit`, for keys in any slots. Return whether the conditions were met."""
+        batch = routed(Atomic(writes), self._core.table.slot_count, "pipeline")
+        return await self._commit(batch) is not None
+
+    async def _commit(self, batch: Atomic) -> bytes | None:
         self.batches += 1
-        batch = Atomic(writes)
-        key = writes[0].key
+        key = batch.writes[0].key
         outcome = await self._driver.execute(batch, key, self._driver.deadline(None))
         for _ in range(SETTLING_ATTEMPTS_MAX):
             if type(outcome) is not Unsettled:
