@@ -19,6 +19,7 @@ from kvstore.errors import AuthError, BadRequest, OutcomeUnknown, SlowWatcher, U
 from kvstore.recipes.fence import acquire_with_fence
 from kvstore.recipes.same_slot import list_keys
 from kvstore.recipes.sync import line, rate_limit
+from kvstore.recipes.sync.semaphore import SAMPLE_PLACES
 from kvstore.values.codec import version_from_text
 from tests.support.waiting import wait_for
 
@@ -112,6 +113,22 @@ def test_one_place_for_each_user_of_a_semaphore(db):
             one.acquire()
     with three:
         assert three.is_held
+
+
+def test_a_large_semaphore_reads_all_its_places_only_if_it_is_nearly_full(db, monkeypatch):
+    reads = []
+    get_many = type(db).get_many
+    monkeypatch.setattr(
+        type(db), "get_many", lambda db, keys: reads.append(len(keys)) or get_many(db, keys)
+    )
+    with recipes.semaphore(db, "large", 500, ttl=3_600):
+        assert reads == [SAMPLE_PLACES]
+    db.put_many({f"semaphore:large:{place}": "another" for place in range(1, 500)})
+    last, late = (recipes.semaphore(db, "large", 500, ttl=3_600) for _ in range(2))
+    last.acquire(timeout=0)
+    with pytest.raises(recipes.NotAcquired):
+        late.acquire(timeout=0)
+    last.release()
 
 
 def test_waiting_ends_in_time(db):
