@@ -16,6 +16,7 @@ PUBLISHED: Final = {
     "put {} keys in a call": 10_000,
     "transaction on {} keys": 2,
     "get a dataclass with {} items": 10,
+    "put a dataclass with {} items": 1_000,
     "get an array of {} bytes": 1_000_000,
     "scan {} keys": 100_000,
     "first 20 of {} sorted keys": 1_000,
@@ -28,8 +29,10 @@ PUBLISHED: Final = {
     "put, take and finish a job beside {}": 10_000,
     "add to a table of {} records": 10_000,
     "find one of {} records": 10_000,
+    "build two indexes of {} records": 10_000,
     "write a value of {} MB": 100,
     "read a value of {} MB": 100,
+    "read 4 KiB of {} MB": 100,
     "publish a model of {} MB": 100,
     "back up {} keys": 100_000,
 }

@@ -2,9 +2,10 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Final
 
-from kvstore import Client, recipes
+from kvstore import Client, Transaction, recipes
 from scripts.features.clients import Resp
 from scripts.features.peers import Diskcache
 from scripts.features.stores import DISKCACHE, OURS, RESP
@@ -114,9 +115,12 @@ def cache_miss(db: Client | Diskcache | Resp, t: Trial) -> None:
 
 
 def _put_jobs(db: Client, jobs: recipes.Queue[Any], count: int, delay: float = 0) -> None:
+    def put(first: int, tx: Transaction) -> None:
+        for number in range(first, min(count, first + JOBS_IN_A_TRANSACTION)):
+            jobs.put(number, delay=delay, tx=tx)
+
     for first in range(0, count, JOBS_IN_A_TRANSACTION):
-        numbers = range(first, min(count, first + JOBS_IN_A_TRANSACTION))
-        db.transact(lambda tx: [jobs.put(n, delay=delay, tx=tx) for n in numbers])  # noqa: B023
+        db.transact(partial(put, first))
 
 
 def _push(db: Diskcache, t: Trial) -> None:
