@@ -24,7 +24,7 @@ def transfer(tx, accounts):
     tx.put(target, right + 1)
 
 
-@pytest.mark.parametrize(("function", "calls_max"), [(five_gets, 380), (transfer, 273)])
+@pytest.mark.parametrize(("function", "calls_max"), [(five_gets, 360), (transfer, 270)])
 def test_a_transaction_in_one_slot_makes_few_calls(tmp_path, function, calls_max):
     with kvstore.open(tmp_path, slot_count=1, durability="os", timeout=WAIT_S) as db:
         db.batch(dict.fromkeys(ACCOUNTS, 100))

@@ -59,9 +59,9 @@ async def put_and_delete_many(db: AsyncClient, turn: int) -> None:
 @pytest.mark.parametrize(
     ("operation", "keys", "nodes_max", "client_max"),
     [
-        (get, 1, 68, 17),
-        (put, 1, 197, 20),
-        (get_many, MANY, 3.46, 1),
+        (get, 1, 59, 16),
+        (put, 1, 196, 20),
+        (get_many, MANY, 2.05, 0.96),
         pytest.param(put_many, MANY, 28, 1.5, marks=pytest.mark.long),
         pytest.param(put_and_delete_many, MANY, 68, 2.5, marks=pytest.mark.long),
     ],
