@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.cli.files.transfer import TransferBar, download, upload
+from kvstore.cli.files.transfer import OldParts, TransferBar, download, upload
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options, connect
 from kvstore.cli.text import key_argument
@@ -59,16 +60,18 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
                 upload(client, path, key_argument(key), bar)
                 count += 1
         else:
+            old_parts = OldParts()
+            is_caseless = cache(ignores_case)  # it creates a file
             for key, path in _keys(client, named, Path(target), recursive=recursive):
                 _make_folder(path.parent, key)
-                if recursive and ignores_case(path.parent):
+                if recursive and is_caseless(path.parent):
                     other = written.setdefault(str(path).casefold(), key)
                     if other != key:
                         raise BadRequest(
                             f"{other!r} and {key!r} would be the same file on this disk"
                         )
                 try:
-                    download(client, key_argument(key), path, bar)
+                    download(client, key_argument(key), path, bar, old_parts)
                 except FileNotFoundError:
                     click.echo(f"kvstore: there is no key {key!r}", err=True)
                     return ExitStatus.NOT_FOUND

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections import defaultdict
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, Self
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from kvstore.client.outcomes import Entry
 
 PIECE_BYTES: Final = 8 * 1_048_576
-_PART: Final = re.compile(r"\.[0-9a-f]+\.[0-9a-f]+\.[0-9a-f]+\.part")
+_PART: Final = re.compile(r"(.+)\.[0-9a-f]+\.[0-9a-f]+\.[0-9a-f]+\.part", re.DOTALL)
 
 
 class TransferBar:
@@ -135,8 +136,34 @@ def upload(
         raise BadRequest(f"cannot read {path}: {error.strerror}") from error
 
 
-def download(client: Client, key: str | bytes, path: Path, bar: TransferBar) -> int:
+class OldParts:
+    """The temporary files that interrupted downloads have left. Each folder is listed only once."""
+
+    def __init__(self) -> None:
+        self._of_file: defaultdict[Path, list[Path]] = defaultdict(list)
+        self._listed: set[Path] = set()
+
+    def remove(self, file: Path) -> None:
+        """Delete those of a file that is now complete."""
+        if file.parent not in self._listed:
+            self._listed.add(file.parent)
+            for part in file.parent.glob("*.part"):
+                if found := _PART.fullmatch(part.name):
+                    self._of_file[file.parent / found[1]].append(part)
+        for part in self._of_file.pop(file, ()):
+            remove_unclaimed(part)
+
+
+def download(
+    client: Client,
+    key: str | bytes,
+    path: Path,
+    bar: TransferBar,
+    old_parts: OldParts | None = None,
+) -> int:
     """Write the bytes of a key into a file; return how many there are.
+
+    The downloads of one command share ``old_parts``.
 
     Raises:
         FileNotFoundError: there is no such key.
@@ -161,9 +188,7 @@ def download(client: Client, key: str | bytes, path: Path, bar: TransferBar) -> 
                 part.replace(file)
         except OSError as error:
             raise BadRequest(f"cannot write {path}: {error.strerror}") from error
-        for old in file.parent.glob(f"{_escaped(file.name)}.*.part"):  # of the key's older versions
-            if _PART.fullmatch(old.name.removeprefix(file.name)):
-                remove_unclaimed(old)
+        (old_parts or OldParts()).remove(file)
     return size
 
 
@@ -183,10 +208,6 @@ def _copy(
     while piece := source.read(PIECE_BYTES):
         target.write(piece)
         bar.advance(len(piece))
-
-
-def _escaped(name: str) -> str:
-    return re.sub(r"([*?[])", r"[\1]", name)
 
 
 def _cache() -> Path:

@@ -179,7 +179,7 @@ def copy_folder(files: Files, t: Trial) -> None:
     t.expect(files.read(t.folder / "0"), contents)
 
 
-@FILE_ROWS.row("download a folder of {} files", 10, PYTHON, FILES)
+@FILE_ROWS.row("download a folder of {} files", 30, PYTHON, FILES)
 def download(db: Client | Files, t: Trial) -> None:
     filesystem, folder, contents = _with_files(db, t)
     t.time(lambda: filesystem.get(f"{folder}/", f"{t.folder}/{t.calls}", recursive=True))
