@@ -153,6 +153,7 @@ class IdIndexes:
         index.trim(slot.log_begin)
         while index.last < slot.sequence and self.added < TICK_ENTRIES_MAX:
             entries = log_page(slot, index.last, self._store)
+            assert entries, "the log lacks entries below the sequence of its slot"
             index.add(entries)
             self.added += len(entries) + sum([len(raw) for _, raw in entries]) // ENTRY_BYTES
         return index.last == slot.sequence
