@@ -128,12 +128,26 @@ def test_the_longest_names_are_listed(fs):
     assert fs.glob(f"top/*/{'y' * KEY_BYTES_MAX}") == fs.glob(f"{folder}/long*") == []
 
 
-def test_pages_that_fail_are_asked_for_again_or_raise(fs, monkeypatch):
-    names = sorted(f"flat/{number}" for number in range(300))
-    store(fs, dict.fromkeys(names, b""))
-    too_much = Failed(Code.OVERLOADED, "the answer is full")
-    watch_pages(fs, monkeypatch, lambda found: found if len(found) < 3 else [too_much] * len(found))
-    assert fs.ls("flat", detail=False) == names
+def test_a_listing_raises_if_a_slot_does_not_answer(fs, monkeypatch):
+    fs.pipe("flat/1", b"")
     watch_pages(fs, monkeypatch, lambda found: [*found[:-1], Failed(Code.UNAVAILABLE, "no quorum")])
     with pytest.raises(SlotsMissing):
         fs.ls("flat")
+
+
+def test_ls_receives_one_key_of_each_folder(fs, monkeypatch):
+    def count(outcomes):
+        keys.extend(key for page in outcomes for key in page.keys)
+        return outcomes
+
+    keys = []
+    store(fs, {f"few/{number % 3}/{number}": b"" for number in range(150)})
+    watch_pages(fs, monkeypatch, count)
+    assert fs.ls("few", detail=False) == ["few/0", "few/1", "few/2"]
+    assert 3 <= len(keys) <= 3 * len(set(fs.client._core.table.primaries))
+
+
+def test_keys_that_are_no_paths_neither_make_nor_hide_a_folder(fs):
+    names = ["a/1", "b/", "b/1", "c//1", "d/1"]
+    store(fs, {f"{{odd}}/{name}": b"" for name in names})
+    assert fs.ls("{odd}", detail=False) == ["{odd}/a", "{odd}/b", "{odd}/d"]

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 PAGES_TO_START = 1_000
-"""A look at the dashboard, or an export in pages of the usual size, does not start the index."""
+"""An export in pages of the usual size does not start the index. Nor does a look at the dashboard,
+unless its levels read hundreds of megabytes (`replication.merge.SHORT_PAGE_BYTES`)."""
 
 ROWS_PER_MS = 60
 BYTES_PER_MS: Final = 65_536

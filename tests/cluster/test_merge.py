@@ -6,11 +6,12 @@ import msgspec
 import pytest
 
 from kvstore.cluster.ballot import Ballot
-from kvstore.cluster.limits import MERGED_SLOTS_MAX
+from kvstore.cluster.limits import MERGED_SLOTS_MAX, SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.operations import Put, Scan
 from kvstore.cluster.records import HEAD_BYTES_MAX
 from kvstore.cluster.replication import merge
 from kvstore.cluster.replication.messages import Confirmed, Step
+from kvstore.cluster.replication.scan import position_of
 from kvstore.cluster.replication.steps import CoordinationId, Lock
 from kvstore.cluster.replication.store import STEP_WAIT_US
 from kvstore.node.ports.checks import _check_scan
@@ -123,6 +124,7 @@ def test_r23_a_slot_with_a_lock_in_the_range_is_left_out():
         merge_of(0, 256),
         merge_of(*range(MERGED_SLOTS_MAX + 1)),
         merge_of(0, 1, bytes_max=-1),
+        merge_of(0, 1, separator=b"/", reverse=True),
         merge_of(0, 1, bytes_max=2**30),
         msgspec.structs.replace(merge_of(0), slots=b"\0"),
     ],
@@ -168,3 +170,63 @@ def test_r7_r18_the_records_of_an_indexed_page_are_checked(c):
     assert listed(c) == (b"bcef", [1, 2], False)
     c.rot(1, b"d")
     assert listed(c) == (b"", [], True)
+
+
+def with_groups(keys_per_slot, value=VALUE):
+    """Node 1 leads three slots, each with keys of the groups "a/" to "d/"."""
+    c = Cluster(owners=((1, 2, 3),) * 4)
+    for group in b"abcd":
+        for number in range(3 * keys_per_slot):
+            slot = number % 3
+            put = Put(b"%c/%02d" % (group, number), value)
+            c.submit(1, c.new(put, slot=slot, seen=position_of(c.nodes[1].table.slots[slot])))
+        c.nodes[1].end_tick()
+        c.settle()
+    return c
+
+
+def level(c, limit=5):
+    op = merge_of(0, 1, 2, separator=b"/", bytes_max=SCAN_PAGE_BYTES_MAX)
+    return answer_to(c, msgspec.structs.replace(op, limit=-limit, values=False))
+
+
+def test_a_level_reads_few_records_of_each_group_in_a_slot_and_one_with_the_index():
+    c = with_groups(keys_per_slot=6)
+    record_bytes = len(VALUE) + 50
+    page = level(c)
+    assert (page.keys, page.more) == ([b"a/00", b"b/00", b"c/00", b"d/00"], False)
+    assert page.read_bytes <= 3 * (2 * 4 + 1) * record_bytes
+    build_index(c)
+    indexed = level(c)
+    assert (indexed.keys, indexed.more) == (page.keys, False)
+    assert indexed.read_bytes <= 4 * record_bytes
+
+
+def test_the_values_that_a_level_reads_in_vain_count_towards_the_index(monkeypatch):
+    monkeypatch.setattr(merge, "SHORT_PAGE_BYTES", 50_000)
+    for value, is_counted in (VALUE, False), (msgspec.Raw(b"\xc5\xff\xff" + bytes(65_535)), True):
+        c = with_groups(keys_per_slot=1, value=value)
+        level(c)
+        assert bool(c.nodes[1].store.index().short_pages) == is_counted
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_r7_an_expired_key_does_not_hide_its_group(has_index):
+    c = with_groups(keys_per_slot=1)
+    c.put(1, b"b/00", 1, ttl_ms=100)
+    c.settle()
+    if has_index:
+        build_index(c)
+    c.pass_time(100, nodes=())
+    page = level(c, limit=6)
+    assert page.keys == [b"a/01", b"a/02", b"b/01", b"b/02"]
+    assert array("H", page.served).tolist() == [1, 2]
+
+
+def test_a_long_page_reads_few_rows_that_it_does_not_return():
+    c = with_groups(keys_per_slot=6)
+    op = merge_of(0, 1, 2, bytes_max=SCAN_PAGE_BYTES_MAX)
+    page = answer_to(c, msgspec.structs.replace(op, limit=-60))
+    assert page.keys == sorted(page.keys)
+    assert len(page.keys) == 60
+    assert page.read_bytes < 1.15 * sum(map(len, page.records))

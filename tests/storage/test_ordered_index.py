@@ -375,7 +375,7 @@ def test_a_page_of_large_values_reads_little_more_than_it_returns(engine):
     build(engine)
     prefixes = {record_prefix(n, 0) for n in range(50)}
     found = indexed.read_indexed(prefixes, scan_of(bytes_max=95_000), TickStore(engine))
-    assert (len(found.rows), found.more) == (10, True)
+    assert (len(found.keys), found.more) == (10, True)
     assert found.read_bytes < 120_000
 
 
@@ -385,7 +385,7 @@ def test_a_page_ends_after_it_has_waited_for_the_disk(engine):
     store = TickStore(engine)
     make_cold(store, STEP_WAIT_US // 5)
     found = indexed.read_indexed({record_prefix(n, 0) for n in range(50)}, scan_of(), store)
-    assert (len(found.rows), found.more) == (2 * indexed.FIRST_GETS, True)
+    assert (len(found.keys), found.more) == (2 * indexed.FIRST_GETS, True)
 
 
 @pytest.mark.parametrize("reverse", [False, True])

@@ -4,9 +4,9 @@ A key that has the separator after the prefix belongs to a *group*, whose name i
 end of the first such separator. Any other key is listed itself. Keys and groups are the *entries*
 of the level. So a name alone says whether it is a group, and entries have the order of their keys.
 
-This is a skip scan. It reads keys in order (`ordered`), and each read starts after the last entry:
-if that is a group, after all its keys. So an entry costs at most one read, however many keys it
-has. Nodes see ordinary range scans, and apply their rules for expiry and access tokens.
+This is a sorted scan that needs only one key of each group (`Scan.separator`), and the nodes skip
+the others. So an entry costs at most one seek in each slot, or one in each node's ordered index,
+however many keys it has. Nodes apply their usual rules for expiry and access tokens.
 
 A cursor holds the name of the last entry, so no group is repeated on the next page.
 """
@@ -14,31 +14,20 @@ A cursor holds the name of the last entry, so no group is repeated on the next p
 from __future__ import annotations
 
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from kvstore.client.outcomes import Key, text_keys
 from kvstore.client.scanning.cursors import ScanPlace
 from kvstore.client.scanning.walk import PAGE_KEYS, OrderedWalk
-from kvstore.cluster.operations import Scan, above_prefix, scan_within
-from kvstore.errors import BadRequest, Unavailable
+from kvstore.cluster.operations import Scan, group_of
+from kvstore.errors import BadRequest
 from kvstore.values.codec import check_key
 
 if TYPE_CHECKING:
     from kvstore.client.core import ClientCore
     from kvstore.client.exchange import Flow
-
-READ_KEYS_MIN: Final = 32
-"""Minimum number of keys in a read. So few cost less than the request for them."""
-
-READ_GROWTH: Final = 4
-"""Number of keys that a read asks for, per entry that the previous read found. So reads grow while
-groups are small, and shrink when one group fills them."""
-
-PAGE_READ_KEYS_MAX: Final = 32_768
-"""Number of keys read at which a page ends, even if it is not full. With the default of 256 slots,
-that is enough for 127 groups of any size."""
 
 
 class LevelPage(NamedTuple):
@@ -101,47 +90,14 @@ class LevelWalk(OrderedWalk):
         Raises:
             Unavailable: no entry was found before the deadline.
         """
-        yield from self._core.ready(deadline)
-        # A read seeks in every slot, so one key from each costs little more than one key in all.
-        size_min = min(max(READ_KEYS_MIN, len(self._slots())), PAGE_KEYS)
-        size = size_min
-        budget = PAGE_READ_KEYS_MAX
-        names: list[bytes] = []
-        while self._has_more and len(names) < limit and budget > 0:
-            # A slot must not be skipped because earlier reads have left too little time for it.
-            read = self._read_skipping if self._skips and not names else self._read
-            try:
-                page = yield from read(deadline, size)
-            except Unavailable:
-                if not names:
-                    raise
-                break
-            found = [*dict.fromkeys(map(self._name_of, page.keys))]
-            names += found
-            self._has_more = page.more and not self._is_last_possible(found[-1])
-            if found:
-                self._place = ScanPlace(0, found[-1])
-            budget -= size
-            size = max(size_min, min(READ_GROWTH * len(found), limit - len(names)))
-        if len(names) > limit:
-            self.shorten_page(names, [], limit)
+        keys, _ = yield from super().next_records(deadline, limit)
+        names = [group_of(key, self._prefix, self._separator) or key for key in keys]
+        if names:
+            self._place = ScanPlace(0, names[-1])
         return names, []
 
-    def _name_of(self, key: bytes) -> bytes:
-        """Return the name of the entry to which a key belongs."""
-        at = key.find(self._separator, len(self._prefix))
-        return key if at < 0 else key[: at + len(self._separator)]
-
-    def _is_last_possible(self, name: bytes) -> bool:
-        """Return whether no key can follow a group, as only bytes 0xFF follow its prefix."""
-        return self.is_group(name) and above_prefix(name) == above_prefix(self._prefix)
-
     def _request(self, slot: int, limit: int, *, values: bool) -> Scan:
-        last = self._place.after
-        if self.is_group(last):
-            scan = Scan(slot, self._prefix, b"", limit, values)
-            return scan_within(scan, above_prefix(last), stop=b"", reverse=False)
-        return Scan(slot, self._prefix, last, limit, values)
+        return Scan(slot, self._prefix, self._place.after, limit, values, separator=self._separator)
 
 
 def checked_separator(separator: Key) -> bytes:

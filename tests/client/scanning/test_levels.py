@@ -3,13 +3,13 @@
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 import kvstore
 from kvstore.client.outcomes import text_keys
-from kvstore.client.scanning import levels
-from kvstore.client.scanning.ordered import Merge
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.limits import KEY_BYTES_MAX
+from kvstore.cluster.replication import reads
 from kvstore.errors import BadRequest
 from tests.support.waiting import wait_for
 
@@ -19,6 +19,14 @@ def all_pages(db, prefix, separator, limit):
     while pages[-1].cursor:
         pages.append(db.scan_level(prefix, separator, limit=limit, cursor=pages[-1].cursor))
     return pages
+
+
+def ignore_separators(patch):
+    """Let nodes answer as those of 0.12 do."""
+    read = reads.read_merged
+    patch.setattr(
+        reads, "read_merged", lambda groups, op, ctx: read(groups, replace(op, separator=b""), ctx)
+    )
 
 
 def level_of(stored, prefix, separator):
@@ -58,9 +66,10 @@ def test_every_key_belongs_to_exactly_one_entry(db, stored, prefix, separator, l
     db.delete_prefix("", all=True)
     db.put_many(dict.fromkeys(stored, 1))
     keys, groups = level_of(stored, prefix, separator)
-    for keys_per_read in (1, 32):
+    for nodes_skip in (True, False):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(levels, "READ_KEYS_MIN", keys_per_read)
+            if not nodes_skip:
+                ignore_separators(patch)
             pages = all_pages(db, prefix, separator, limit)
         assert [key for page in pages for key in page.keys] == keys
         assert [group for page in pages for group in page.groups] == groups
@@ -77,37 +86,42 @@ def test_both_clients_list_a_level(store):
 
 
 @pytest.fixture
-def reads(monkeypatch):
-    """The number of keys in each sorted read."""
-    sizes = []
-    read = Merge.read
+def pages(monkeypatch):
+    """The node's answer to each merge."""
+    answers = []
+    read = reads.read_merged
 
-    def counted(merge, deadline):
-        page = yield from read(merge, deadline)
-        sizes.append(len(page.keys))
-        return page
+    def recorded(*arguments):
+        page, group = read(*arguments)
+        answers.append(page)
+        return page, group
 
-    monkeypatch.setattr(Merge, "read", counted)
-    return sizes
-
-
-def test_a_large_group_costs_one_short_read(db, reads):
-    db.put_many({f"large:{group}:{n}": 1 for group in range(3) for n in range(500)})
-    assert len(db.scan_level("large:", limit=None).groups) == 3
-    assert reads == [levels.READ_KEYS_MIN] * 3 + [0]
+    monkeypatch.setattr(reads, "read_merged", recorded)
+    return answers
 
 
-def test_reads_grow_while_groups_are_small(db, reads):
-    db.put_many({f"small:{n}:name": 1 for n in range(600)})
-    assert len(db.scan_level("small:", limit=None).groups) == 600
-    assert reads == [32, 128, 440]
+@pytest.mark.parametrize("prefix", ["large:", "{large}:"])
+def test_large_groups_cost_one_request_and_one_key_each(db, pages, prefix):
+    db.put_many({f"{prefix}{group}:{n}": 1 for group in range(3) for n in range(200)})
+    assert len(db.scan_level(prefix).groups) == 3
+    assert [len(page.keys) for page in pages] == [3]
 
 
-def test_a_page_ends_after_a_bounded_number_of_reads(db, monkeypatch):
-    monkeypatch.setattr(levels, "PAGE_READ_KEYS_MAX", 2 * levels.READ_KEYS_MIN)
-    db.put_many({f"bound:{group}:{n}": 1 for group in "abc" for n in range(40)})
-    pages = all_pages(db, "bound:", ":", limit=100)
-    assert [page.groups for page in pages] == [["bound:a:", "bound:b:"], ["bound:c:"]]
+def test_a_large_group_costs_one_short_read_of_a_node_that_does_not_skip(db, pages, monkeypatch):
+    ignore_separators(monkeypatch)
+    db.put_many({f"old:{group}:{n}": 1 for group in range(3) for n in range(200)})
+    assert len(db.scan_level("old:", limit=9).groups) == 3
+    assert [len(page.keys) for page in pages] == [10, 10, 10, 0]
+
+
+def test_a_page_ends_after_half_of_its_time(db, pages, monkeypatch):
+    ignore_separators(monkeypatch)
+    db.put_many({f"slow:{group}:{n}": 1 for group in "abc" for n in range(20)})
+    now = db._core.now
+    monkeypatch.setattr(db._core, "now", lambda: now() + 200 * len(pages))
+    first = db.scan_level("slow:", limit=9, timeout=600)
+    assert first.groups == ["slow:a:", "slow:b:"]
+    assert db.scan_level("slow:", cursor=first.cursor, timeout=6_000).groups == ["slow:c:"]
 
 
 def test_expired_deleted_and_internal_keys_make_no_group():

@@ -240,8 +240,7 @@ def test_a_scan_names_the_stopped_slots_and_gives_the_rest_if_asked() -> None:
 
 
 @pytest.mark.long
-def test_a_level_fails_for_stopped_slots_or_skips_exactly_those(monkeypatch) -> None:
-    monkeypatch.setattr("kvstore.client.scanning.levels.READ_KEYS_MIN", 1)  # so it reads often
+def test_a_level_fails_for_stopped_slots_or_skips_exactly_those() -> None:
     harness, _, stopped = with_stopped_slots()
     with pytest.raises(SlotsMissing):
         harness.call(harness.db.scan_level("k"))
