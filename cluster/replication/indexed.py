@@ -91,6 +91,8 @@ def _keys_of_short_page(
 ) -> list[bytes] | None:
     """Return the record keys of a page; None if it is not short, or the index cannot tell them."""
     short_max = KEYS_PER_SLOT_MAX * len(prefixes)
+    if op.after and keys_max > short_max:  # it follows a full page, so it is hardly ever short
+        return None
     query = KeyQuery(prefixes, *op.limits(), min(keys_max, short_max + 1), op.reverse)
     keys = index.first_keys(query, is_shared=is_shared)
     return None if keys is None or len(keys) > short_max else keys

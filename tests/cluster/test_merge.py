@@ -15,7 +15,7 @@ from kvstore.cluster.replication.scan import position_of
 from kvstore.cluster.replication.steps import CoordinationId, Lock
 from kvstore.cluster.replication.store import STEP_WAIT_US
 from kvstore.node.ports.checks import _check_scan
-from kvstore.storage.ordered_index import IndexState
+from kvstore.storage.ordered_index import IndexState, OrderedIndex
 from tests.cluster.test_rules_transactions import B, Slots
 from tests.support.cold_store import make_cold
 from tests.support.core_harness import Cluster
@@ -202,7 +202,7 @@ def test_a_level_reads_few_records_of_each_group_in_a_slot_and_one_with_the_inde
     assert indexed.read_bytes <= 4 * record_bytes
 
 
-def test_the_values_that_a_level_reads_in_vain_count_towards_the_index(monkeypatch):
+def test_the_values_that_a_level_reads_count_towards_the_index(monkeypatch):
     monkeypatch.setattr(merge, "SHORT_PAGE_BYTES", 50_000)
     for value, is_counted in (VALUE, False), (msgspec.Raw(b"\xc5\xff\xff" + bytes(65_535)), True):
         c = with_groups(keys_per_slot=1, value=value)
@@ -230,3 +230,10 @@ def test_a_long_page_reads_few_rows_that_it_does_not_return():
     assert page.keys == sorted(page.keys)
     assert len(page.keys) == 60
     assert page.read_bytes < 1.15 * sum(map(len, page.records))
+
+
+def test_a_long_page_that_follows_another_does_not_try_the_index(c, monkeypatch):
+    build_index(c)
+    monkeypatch.delattr(OrderedIndex, "first_keys")
+    page = answer_to(c, msgspec.structs.replace(merge_of(0, 1, 2), after=b"b"))
+    assert page.keys == [b"c", b"d", b"e", b"f"]

@@ -95,7 +95,7 @@ def test_an_expired_key_is_left_out(tmp_path, monkeypatch):
         db.put(KEYS[0], 1, ttl=3_600)
         node = node_of(db)
         later_ms = node.clock.unix_ms() + 7_200_000
-        monkeypatch.setattr(node.gets, "_unix_ms", lambda: later_ms)
+        monkeypatch.setattr(node.gets, "_expiry_ms", lambda: later_ms)
         monkeypatch.setattr(node.clock.own, "unix_ms", lambda: later_ms)
         assert page(db) == KEYS[1:]
 
