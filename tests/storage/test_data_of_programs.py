@@ -13,8 +13,14 @@ from redis.asyncio import Redis
 import kvstore
 from kvstore import recipes
 from kvstore.client.address import parse_url
+from kvstore.cluster.replication.key_log import decode_entry
 from kvstore.models import Registry
+from kvstore.node.recovery import stored_key_log_age_ms
 from kvstore.redis.server import RedisServer
+from kvstore.redis.storage import notifications
+from kvstore.storage.engine import Table
+from kvstore.storage.keyspace import ABOVE_ALL
+from kvstore.storage.opening import read_store
 from scripts.common.cluster import running
 from tests.storage.stores.programs import ITEMS, WEIGHTS, YEAR_2100_S, Name, cached_functions
 from tests.storage.test_formats import STORES
@@ -25,7 +31,9 @@ from tests.support.waiting import WAIT_S
 
 of_0_3 = pytest.mark.parametrize("release", ["0.3"])
 of_0_12 = pytest.mark.parametrize("release", ["0.12"])
-of_both = pytest.mark.parametrize("release", ["0.3", "0.12"])
+of_0_13 = pytest.mark.parametrize("release", ["0.13"])
+since_0_12 = pytest.mark.parametrize("release", ["0.12", "0.13"])
+of_all = pytest.mark.parametrize("release", ["0.3", "0.12", "0.13"])
 
 
 @pytest.fixture
@@ -58,7 +66,7 @@ def url(directory, tmp_path):
 
 @pytest.fixture
 async def redis(url):
-    gateway = RedisServer(parse_url(url, timeout=WAIT_S), frozenset())
+    gateway = RedisServer(parse_url(url, timeout=WAIT_S), frozenset({1}))
     port = await gateway.start("127.0.0.1", 0)
     async with Redis(host="127.0.0.1", port=port, protocol=2, socket_timeout=WAIT_S) as client:
         yield client
@@ -74,7 +82,7 @@ def finish_jobs(queue, count):
     return finished
 
 
-@of_0_12
+@since_0_12
 def test_waiting_jobs_come_before_new_ones_and_keep_their_attempts_and_delays(db):
     queue = recipes.queue(db, "mail")
     queue.put("new")
@@ -90,7 +98,7 @@ def test_waiting_jobs_come_before_new_ones_and_keep_their_attempts_and_delays(db
         queue.take(timeout=0)
 
 
-@of_0_12
+@since_0_12
 def test_a_failed_job_is_listed_and_can_be_retried(db):
     queue = recipes.queue(db, "mail")
     (failed,) = queue.failed()
@@ -114,7 +122,7 @@ def test_a_queue_under_the_former_spelling_of_its_name_is_drained(db, name):
     assert (queue.waiting(), list(queue.failed())) == (0, [])
 
 
-@of_0_12
+@since_0_12
 def test_the_fence_of_a_lock_goes_on_from_the_stored_one(db):
     last = db.get("last fence")
     assert last == YEAR_2100_S * 10**6, "it is ahead of the clock"
@@ -122,25 +130,25 @@ def test_the_fence_of_a_lock_goes_on_from_the_stored_one(db):
         assert lock.fence == last + 1
 
 
-@of_0_12
-def test_a_result_that_was_cached_by_name_is_found_until_it_is_invalidated(db):
+@since_0_12
+def test_a_result_that_was_cached_by_name_is_found_until_it_is_invalidated(db, release):
     _, opening_day = cached_functions(db)
-    assert opening_day("north") == (date(2020, 2, 29), "0.12.0")
+    assert opening_day("north") == (date(2020, 2, 29), f"{release}.0")
     opening_day.invalidate("north")
     assert opening_day("north") == (date(2020, 2, 29), kvstore.__version__)
 
 
-@of_0_12
-def test_a_result_that_was_cached_by_code_is_found_by_the_same_version_of_python(db):
+@since_0_12
+def test_a_result_that_was_cached_by_code_is_found_by_the_same_version_of_python(db, release):
     price, _ = cached_functions(db)
-    computed_by = "0.12.0" if sys.version_info[:2] == (3, 11) else kvstore.__version__
+    computed_by = f"{release}.0" if sys.version_info[:2] == (3, 11) else kvstore.__version__
     found = price("tea", day=date(2027, 1, 5))
     assert found == {"product": "tea", "currency": "EUR", "release": computed_by}
     assert price("tea", date(2027, 1, 6))["release"] == kvstore.__version__
 
 
 @pytest.mark.long
-@of_both
+@of_all
 def test_models_are_downloaded_rolled_back_and_published_again(db, models):
     first, second = models.revisions("ranker")
     assert (first.metrics, second.tags) == ({"loss": 0.5}, ["tuned"])
@@ -161,7 +169,7 @@ def test_models_are_downloaded_rolled_back_and_published_again(db, models):
     assert list(db.scan("model-files:")) == []
 
 
-@of_0_12
+@since_0_12
 def test_the_aliases_of_a_model_stay(models):
     assert models.aliases("ranker") == {"fallback": 1}
     assert models.current("ranker").number == 2
@@ -194,7 +202,7 @@ def test_training_resumes_from_the_newest_checkpoint(url, monkeypatch):
 
 
 @pytest.mark.long
-@of_both
+@of_all
 async def test_redis_keys_of_each_type_are_read_and_changed(redis):
     assert await redis.dbsize() == 7
     assert await redis.incr("string") == 42
@@ -225,9 +233,44 @@ async def test_redis_keys_of_each_type_are_read_and_changed(redis):
 
 
 @pytest.mark.long
-@of_0_12
+@since_0_12
 async def test_a_redis_consumer_group_keeps_its_position_and_its_pending_entries(redis):
     for after, entry_id in (("0", b"2-0"), (">", b"3-0")):
         ((_, entries),) = await redis.xreadgroup("workers", "ada", {"stream": after})
         assert [each for each, _ in entries] == [entry_id]
     assert await redis.xack("stream", "workers", "1-0", "2-0", "3-0") == 2
+
+
+@pytest.mark.long
+@of_0_13
+async def test_a_spread_redis_database_keeps_its_keys(redis):
+    _, values = await redis.pipeline(transaction=False).select(1).mget("a", "b").execute()
+    assert values == [b"1", b"2"]
+
+
+@of_0_13
+def test_the_records_of_a_gateway_and_of_the_operator_are_read(db):
+    (record,) = (value for key, value in db.scan("{redis:0}n") if key != "{redis:0}n")
+    assert [*map(tuple, notifications.decode(record).messages)] == [(b"news", b"hello")]
+    assert db._driver.transport._node.membership.copies.known() == 1
+
+
+@of_0_13
+def test_a_delete_keeps_its_time_and_the_key_logs_their_age_limit(directory):
+    with read_store(directory) as engine:
+        assert stored_key_log_age_ms(engine) == 30 * 60_000
+        rows = engine.scan(Table.LOG, b"", ABOVE_ALL, limit=10_000)
+    entries = (decode_entry(raw) for _, raw in rows)
+    put, delete = (entry for entry in entries if entry.keys == [b"deleted"])
+    with kvstore.open(directory, durability="os", timeout=WAIT_S) as db:
+        assert db.get("deleted") is None
+        assert delete.deleted_ms / 1_000 == pytest.approx(db.get("time of the delete"), abs=5)
+    assert put.deleted_ms == 0
+
+
+@pytest.mark.libraries
+@of_0_13
+def test_an_array_is_read(db):
+    np = pytest.importorskip("numpy")
+    array = db.get("array", type=np.ndarray)
+    assert (array.dtype, array.tolist()) == ("<i2", [[1, 2], [3, 4]])

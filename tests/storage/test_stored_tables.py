@@ -14,7 +14,7 @@ from tests.support.archives import AS_DATA
 from tests.support.waiting import WAIT_S
 
 
-@pytest.mark.parametrize("name", ["table-1"])
+@pytest.mark.parametrize("name", ["table-1", "programs-0.13"])
 def test_a_stored_table_is_read_and_continued(name, tmp_path):
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path, **AS_DATA)

@@ -1,7 +1,9 @@
 """Store what the programs of a release write: ``python -m tests.storage.stores.make 0.12``.
 
-A node, a Redis gateway and `programs` all run from the source of that release. Checkpoints need
-PyTorch. Never write an archive again to make a test pass: users have the old data.
+A node, a Redis gateway and `programs` all run from the source of that release, or from the checkout
+for the coming release. The programs of 0.12 need PyTorch, and those of 0.13 need NumPy.
+
+Never write an archive again to make a test pass: users have the old data.
 """
 
 import socket
@@ -22,6 +24,9 @@ PROGRAM = (
     " main(*sys.argv[1:]); os._exit(0)"
 )
 
+NODE_OPTIONS = {"0.13": ["--key-log-minutes", "30"]}
+GATEWAY_OPTIONS = {"0.13": ["--spread", "1"]}
+
 
 def is_listening(port):
     with socket.socket() as probe:
@@ -30,18 +35,19 @@ def is_listening(port):
 
 def fill(number, folder):
     """Run the programs of a release on a new node, and return its data directory."""
-    release = RELEASES[int(number.removeprefix("0.")) - 1]
-    old = running_from(source_of(release, folder / "source"), CHECKOUT)
-    cluster = make_cluster(folder / "cluster", 1, ["--slot-count", "16"])
+    index = int(number.removeprefix("0.")) - 1
+    source = CHECKOUT if index == len(RELEASES) else source_of(RELEASES[index], folder / "source")
+    old = running_from(source, CHECKOUT)
+    options = ["--slot-count", "16", *NODE_OPTIONS.get(number, [])]
+    cluster = make_cluster(folder / "cluster", 1, options)
     (node,) = cluster.nodes
     node.prefix = old
     env = plain_environment() | {"KVSTORE_URL": cluster.url, "XDG_CACHE_HOME": str(folder)}
     with running(cluster):
         port = free_ports(1)
         python = [*old, sys.executable]
-        with subprocess.Popen(
-            [*python, "-m", "kvstore", "redis", "--port", str(port)], env=env
-        ) as gateway:
+        redis = ["redis", "--port", str(port), *GATEWAY_OPTIONS.get(number, [])]
+        with subprocess.Popen([*python, "-m", "kvstore", *redis], env=env) as gateway:
             try:
                 wait_for(lambda: is_listening(port), "the gateway listens")
                 subprocess.run([*python, "-c", PROGRAM, number, str(port)], env=env, check=True)

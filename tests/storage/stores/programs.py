@@ -1,8 +1,10 @@
-"""Programs that run with an earlier release, and fill its store; see `make`.
+"""Programs that run with a release, and fill its store; see `make`.
 
 The tests import the cached functions from here: their keys depend on the module and the code.
 """
 
+import subprocess
+import sys
 import time
 from datetime import date
 from enum import Enum
@@ -109,13 +111,12 @@ def write_release_0_3(db, redis):
     write_collections(redis)
 
 
-def write_release_0_12(db, redis):
+def write_recipes_and_collections(db, redis):
     write_fence(db)
     by_code, by_name = cached_functions(db)
     by_code("tea", date(2027, 1, 5))
     by_name("north")
     write_models(db).promote("ranker", 1, alias="fallback")
-    write_checkpoints()
     write_collections(redis)
     redis.xgroup_create("stream", "workers", id="0")
     redis.xreadgroup("workers", "ada", {"stream": ">"}, count=2)
@@ -127,8 +128,33 @@ def write_release_0_12(db, redis):
     assert abandoned.is_held
 
 
+def write_release_0_12(db, redis):
+    write_checkpoints()
+    write_recipes_and_collections(db, redis)
+
+
+def write_release_0_13(db, redis):
+    """Store what 0.13 has added too. Its checkpoints have an archive in `tests/libraries/`."""
+    import numpy as np
+
+    from tests.storage.stores import tables
+
+    subprocess.run([sys.executable, "-m", "kvstore", "rebalance", "--copies", "1"], check=True)
+    tables.write(db)
+    db.put("array", np.array([[1, 2], [3, 4]], "<i2"))
+    db.put("deleted", 1)
+    db.delete("deleted")
+    db.put("time of the delete", time.time())
+
+    redis.publish("news", "hello")
+    ((message, _),) = db.scan("{redis:0}n")
+    db.touch(message, DECADES_S)  # it expires after a minute
+    redis.pipeline(transaction=False).select(1).set("a", 1).set("b", 2).select(0).execute()
+    write_recipes_and_collections(db, redis)
+
+
 def main(number, redis_port):
     from redis import Redis
 
-    write = {"0.3": write_release_0_3, "0.12": write_release_0_12}[number]
-    write(kvstore.connect(timeout=60), Redis(port=int(redis_port), protocol=2))
+    writers = {"0.3": write_release_0_3, "0.12": write_release_0_12, "0.13": write_release_0_13}
+    writers[number](kvstore.connect(timeout=60), Redis(port=int(redis_port), protocol=2))
