@@ -7,6 +7,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from kvstore.cluster.operations import Put
+from kvstore.cluster.replication.watches import Watches
 from kvstore.errors import Unavailable
 from kvstore.node import watching
 from kvstore.redis.storage.records import NOTIFICATION, encode, partition_of, tag_of
@@ -50,6 +51,21 @@ async def test_a_subscriber_hears_what_is_published_before_its_watch_resumes(gat
             await db.publish("news", text)
         for text in b"first", b"second", b"last":
             assert await next_texts(hearing, 1) == [text]
+
+
+async def test_a_subscriber_hears_nothing_twice_after_a_reset(gateways, db, monkeypatch):
+    (site,) = gateways.cluster.sites
+    async with (await gateways.client(await gateways.open())).pubsub() as hearing:
+        await hearing.subscribe("news")
+        await hearing.get_message(timeout=60)
+        await db.publish("news", "old")
+        assert await next_texts(hearing, 1) == [b"old"]
+        monkeypatch.setattr(Watches, "_replay", lambda *_: None)  # the key log is too short
+        await site.stop()
+        await site.start()
+        assert await hearing.get_message(timeout=20) is None
+        await db.publish("news", "new")
+        assert await next_texts(hearing, 1) == [b"new"]
 
 
 async def test_select_keeps_subscriptions_and_pubsub_counts_all_databases(gateways):

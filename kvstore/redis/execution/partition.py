@@ -274,6 +274,8 @@ class Partition:
                         started.set_result(None)
                     self.refill_all()
                     async for event in events:
+                        if event.type == "reset":
+                            break  # the stored messages would follow, also those already delivered
                         await self._on_notification(event)
             except AuthError as error:
                 self._listener = None
@@ -289,7 +291,7 @@ class Partition:
     async def _on_notification(self, event: WatchEvent) -> None:
         if event.type == "delete":  # an old notification has expired
             return
-        if event.type != "put":  # "superseded" or "reset": notifications were missed
+        if event.type != "put":  # "superseded": a notification was missed
             self.refill_all()
             return
         notification = notifications.decode(event.value)
