@@ -9,7 +9,7 @@ from redis.exceptions import ResponseError
 
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.redis.execution import database
-from kvstore.redis.storage.records import HEAD
+from kvstore.redis.storage.records import HEAD, OWNER, partition_of, tag_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -166,3 +166,48 @@ async def test_writes_with_an_unknown_outcome_are_not_repeated(db, store, monkey
     replies = await replies_to(db, [f"APPEND {name} !" for name in NAMES])
     assert ["may have been carried out" in reply for reply in replies] == [True] * 12
     assert await db.mget(NAMES) == [b"old!"] * 12
+
+
+async def test_contended_keys_are_left_to_group_commit(gateways, port, db, store, monkeypatch):
+    commit = store.commit_across_slots
+    batches = []
+    may_commit = asyncio.Event()
+
+    async def hold_the_first(writes):
+        batches.append(writes)
+        if len(batches) == 1:
+            await may_commit.wait()
+        return await commit(writes)
+
+    monkeypatch.setattr(store, "commit_across_slots", hold_the_first)
+    counts = [f"INCR count:{number}" for number in range(8)]
+    first = asyncio.create_task(replies_to(db, counts))
+    await until(lambda: batches, "a joint write")
+    assert await replies_to(await gateways.client(port, db=1), counts) == [1] * 8
+    may_commit.set()
+    assert await first == [2] * 8
+    assert len(batches) == 1
+
+
+async def test_a_write_after_a_pipeline_has_no_conflict(db, store):
+    await replies_to(db, [f"APPEND {name} !" for name in NAMES])
+    before = store.batches
+    assert await db.append(NAMES[0], "?") == len("old!?")
+    assert store.batches - before == 1
+
+
+async def test_long_values_are_committed_in_parts(db, store):
+    before = store.batches
+    await replies_to(db, [f"SET {name} {'x' * 10_000}" for name in map(str, range(120))])
+    assert store.batches - before < 30
+    assert await db.get("119") == b"x" * 10_000
+
+
+async def test_a_pipeline_removes_the_pages_of_a_deleted_collection(db, store):
+    await db.rpush("list", *["x" * 1_000] * 10)
+    owners = tag_of(1, partition_of(b"list")) + OWNER
+    assert await store.keys(owners)
+    await replies_to(db, [f"DEL {name}" for name in (*NAMES, "list")])
+    async with asyncio.timeout(60):  # much less than the time between two sweeps
+        while await store.keys(owners):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)

@@ -5,6 +5,10 @@ keys are locked until its coordinating slot has decided, also during an outage o
 
 To the partitions, a joint write is like that of another gateway: it has the same conditions and
 notifications. It is tried once. If it writes nothing, the commands run one after the other.
+
+Batches with a common key wait for each other's locks, or abort each other, whereas a partition
+commits all waiting commands together. So the partitions get the commands on keys for which this
+gateway's clients compete. They also get all commands of a batch that reads, writes or frees pages.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from kvstore.cluster.operations import ABSENT, Check
 from kvstore.errors import KVError, OutcomeUnknown
 from kvstore.redis.execution.joint_reads import SHORTCUT_S_MAX, head_keys, tags_of
 from kvstore.redis.storage import absences, notifications
-from kvstore.redis.storage.cache import batch_of, head_of, version_of
+from kvstore.redis.storage.cache import batch_of, dropped_collections, head_of, version_of
 from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.records import DEMAND
 from kvstore.redis.storage.transaction import CacheView, Transaction
@@ -38,9 +42,12 @@ async def write_in_order(database: Database, run: Commands, names: list[bytes]) 
         OutcomeUnknown: all commands may have taken effect.
         Unavailable: the gateway does not know the nodes' time.
     """
-    store = database.store
-    tags = tags_of(database, names)
-    await store.clock.refresh(tags[names[0]])
+    with database.writing_jointly({*names}):
+        return await _write(database.store, run, tags_of(database, names))
+
+
+async def _write(store: Store, run: Commands, tags: dict[bytes, bytes]) -> list[Any] | None:
+    await store.clock.refresh(next(iter(tags.values())))
     try:
         heads = await store.read_across_slots(head_keys(tags), SHORTCUT_S_MAX)
         cache = CacheView(dict(zip(tags, map(head_of, heads), strict=True)), {})
@@ -49,7 +56,7 @@ async def write_in_order(database: Database, run: Commands, names: list[bytes]) 
         tx.is_time_known = store.clock.is_known
         with suppress(Missing):
             answers = tx.execute(run)
-            if tx.pages or tx.owners:
+            if tx.pages or tx.owners or dropped_collections(tx, cache.heads):
                 return None
             writes = await _batch_of(store, tx, tags)
             if not writes or await store.commit_across_slots(writes):
