@@ -59,7 +59,7 @@ _OF_ALL: Final = (
 """Regular expressions and what stands in their place, applied in this order."""
 
 _DOCSTRING: Final = '''\
-"""The blocking client: one method for each operation, run by `kvstore.client.drivers`.
+"""The blocking client: one method for each operation, run by `kvstore.client.driver`.
 
 A client is safe to use from several threads and after a fork.
 """
@@ -93,7 +93,8 @@ _OF_THE_CLIENT: Final = (
     ),
     (r"\bOpening\[(\w+)\]", r"\1"),
     (rf"\bOpening\(({_BALANCED})\)", r"\1"),
-    (r"\bOpening, ", ""),
+    (r"\bOpening,\s", ""),
+    (r"\nmark_coroutine_function\(.*\n", ""),
     (r"for pair in (.*):\n +yield pair\n", r"yield from \1\n"),
     (
         r"(?=from kvstore\.client\.scanning\.walk )",

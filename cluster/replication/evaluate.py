@@ -49,8 +49,8 @@ from kvstore.cluster.records import (
 from kvstore.cluster.replication.store import Damage, check_intact
 
 if TYPE_CHECKING:
+    from kvstore.cluster.replication.changes import Change
     from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.messages import Change
 
 Evaluation = tuple["list[Change] | None", Result]
 """The changes (None: nothing is written) and the answer."""

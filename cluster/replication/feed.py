@@ -10,14 +10,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.large_values import is_hidden
-from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
+from kvstore.cluster.replication.changes import WatchState, size_bytes
+from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
 
 if TYPE_CHECKING:
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change
     from kvstore.cluster.replication.outputs import Outputs, Watcher
-
-
-_CHANGE_OVERHEAD_BYTES = 64
 
 
 class FeedMemory:
@@ -135,11 +133,3 @@ class Feed:
         self.pending.clear()
         self.joining.clear()
         self.watchers = ()
-
-
-def size_bytes(changes: list[Change]) -> int:
-    """Estimate the memory that these changes take."""
-    size = _CHANGE_OVERHEAD_BYTES
-    for key, record in changes:
-        size += _CHANGE_OVERHEAD_BYTES + len(key) + len(record or b"")
-    return size

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
-from enum import IntEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,7 +24,7 @@ from kvstore.cluster.operations import Result, Validation
 from kvstore.cluster.replication.messages import SlotMessage
 
 if TYPE_CHECKING:
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change, WatchState
     from kvstore.cluster.replication.steps import CoordinationId
 
 Ticket = Any
@@ -58,22 +57,6 @@ class Redirect:
 
 Watcher = Any
 """Identifies a watcher to the node; the core only compares it by identity."""
-
-
-class WatchState(IntEnum):
-    """The state of a watch on one slot, as reported to the watcher (`replication.watches`)."""
-
-    STARTED = 1
-    """The watcher has received everything up to this sequence, and will receive what commits after
-    it."""
-    MORE = 2
-    """The watcher has received everything up to this sequence. It starts again from there in
-    another tick."""
-    TOO_OLD = 3
-    """The key log does not reach back far enough: read the present state, then start after this
-    sequence."""
-    MOVED = 4
-    """This node does not serve the slot, or no longer does. The sequence has no meaning."""
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.operations import Write
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change
     from kvstore.cluster.replication.slot import Slot
     from kvstore.cluster.replication.store import Store
 

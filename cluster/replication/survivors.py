@@ -15,12 +15,10 @@ era never takes a ballot of a later one (`Slot.may_lead`), so it cannot replace 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
-import msgspec
-
-from kvstore.cluster.ballot import ERA_ROUNDS, ERAS_MAX, Ballot, NodeId, Position
-from kvstore.cluster.limits import SLOT_COUNT_MAX
+from kvstore.cluster.ballot import ERA_ROUNDS, Ballot, NodeId
+from kvstore.cluster.replication.held_copies import HeldCopy, Rescue
 from kvstore.cluster.replication.key_log import LogEntry, encode_entry
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.replica import step_down
@@ -35,30 +33,6 @@ if TYPE_CHECKING:
 ERA_SEQUENCES: Final = 1 << 36
 """Sequences per era. The sequence jumps by this much, which is more operations than a copy can have
 missed."""
-
-
-class HeldCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A description of one node's copy of a slot, used to plan recovery from a lost quorum."""
-
-    slot: int
-    position: Position
-    promised: Ballot
-    config: SlotConfig
-    damaged: bool
-
-
-class Rescue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An order to force the recovery of a slot that has permanently lost its quorum.
-
-    ``members`` become the slot's replicas, and the first of them carries out the order. ``copy``
-    describes that node's copy, from which the slot is recovered. If ``copy`` is None, the slot
-    restarts empty. See rule 19 of `protocol.md`.
-    """
-
-    slot: Annotated[int, msgspec.Meta(ge=0, le=SLOT_COUNT_MAX)]
-    era: Annotated[int, msgspec.Meta(ge=1, le=ERAS_MAX)]
-    members: Annotated[tuple[NodeId, ...], msgspec.Meta(min_length=1)]
-    copy: HeldCopy | None
 
 
 def held_copy(slot: Slot | None) -> HeldCopy | None:

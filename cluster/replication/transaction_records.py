@@ -22,7 +22,7 @@ from kvstore.cluster.replication.steps import CoordinationId
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change
 
 TRANSACTION_RECORDS: Final = HIDDEN + b"t"
 INTENTS: Final = TRANSACTION_RECORDS + b"i"

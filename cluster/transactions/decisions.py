@@ -29,9 +29,9 @@ from kvstore.cluster.replication.writes import next_version, propose
 
 if TYPE_CHECKING:
     from kvstore.cluster.operations import Result
+    from kvstore.cluster.replication.changes import Change
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.coordinations import Coordination, Home
-    from kvstore.cluster.replication.messages import Change
     from kvstore.cluster.replication.slot import Call
     from kvstore.cluster.replication.steps import Finished, Inquire
     from kvstore.cluster.transactions.delivery import Delivery

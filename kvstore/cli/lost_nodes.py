@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Sequence
 
     from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.survivors import Rescue
+    from kvstore.cluster.replication.held_copies import Rescue
     from kvstore.wire.protocol import RouteNode, Routes, Survivor
 
 RESCUES_AT_ONCE: Final = 64

@@ -13,7 +13,6 @@ import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
-from kvstore.client.lowlevel import run_flow
 from kvstore.client.outcomes import shown
 from kvstore.client.scanning.file_listing import read_head
 from kvstore.cluster.records import content_type_of, is_manifest, record_version, value_at
@@ -63,7 +62,7 @@ def read_stored(client: Client, key: Key, *, timeout_s_min: float = 0.0) -> Stor
         return (yield from read_head(core, deadline, key))
 
     try:
-        head = run_flow(client, flow)
+        head = client._run(flow, None)
     except CorruptValue:  # a put is the way to replace a damaged value
         return None
     if head is None:

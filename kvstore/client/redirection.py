@@ -8,7 +8,6 @@ all calls meanwhile, because open files still refer to that driver.
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
@@ -56,8 +55,8 @@ def redirected(url: str) -> Iterator[None]:
 
 def _has_ended(client: Client | AsyncClient) -> bool:
     """Whether the client or its event loop was closed, for example by an earlier test."""
-    loop = getattr(client._driver, "_loop", None)
-    return client._driver._closed or (isinstance(loop, AbstractEventLoop) and loop.is_closed())
+    loop: Any = getattr(client._driver, "_loop", None)
+    return client._driver._closed or (hasattr(loop, "is_closed") and loop.is_closed())
 
 
 @contextmanager

@@ -1,8 +1,7 @@
-"""Events with the same two methods for threads and for asyncio tasks."""
+"""An event for threads. `async_events` has one with the same two methods for asyncio tasks."""
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from contextlib import suppress
 
@@ -27,20 +26,3 @@ class Signal:
         """Block until the event is set, for at most `seconds`."""
         if self._unset.acquire(timeout=seconds):
             self.set()
-
-
-class AsyncSignal:
-    """An event for asyncio tasks, with a timeout on waiting."""
-
-    def __init__(self) -> None:
-        self._event = asyncio.Event()
-
-    def set(self) -> None:
-        """Set the event, and wake all waiting tasks."""
-        self._event.set()
-
-    async def wait(self, seconds: float) -> None:
-        """Wait until the event is set, for at most `seconds`."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._event.wait()

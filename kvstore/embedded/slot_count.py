@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT
 from kvstore.client.core import ClientCore
-from kvstore.client.drivers import Driver
+from kvstore.client.driver import Driver
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.common.log import get_logger
 from kvstore.common.setting_values import parse_slot_count

@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.messages import Change, SlotMessage
+    from kvstore.cluster.replication.changes import Change
+    from kvstore.cluster.replication.messages import SlotMessage
     from kvstore.node.tasks import Offload
     from kvstore.storage.engine import Files
     from kvstore.storage.tick_store import TickStore

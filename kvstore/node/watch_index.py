@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change
 
 Watcher = TypeVar("Watcher")
 

@@ -11,6 +11,8 @@ datas = [(str(Path(__file__).parents[1] / _ENGINE_DEFAULTS), f"kvstore/{_ENGINE_
 hiddenimports = [
     "kvstore.backup.opened",
     "kvstore.backup.timeline",
+    "kvstore.client.aio",
+    "kvstore.client.transport.in_process",
     "kvstore.embedded.aio",
     "kvstore.embedded.store",
     "kvstore.hash_ring",

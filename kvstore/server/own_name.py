@@ -11,7 +11,7 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from kvstore.client.transport.names import resolve_async
+from kvstore.client.transport.dialling import resolve_async
 from kvstore.common.setting_values import ip_address, is_loopback, split_address
 
 LOOKUP_TIMEOUT_S: Final = 0.5

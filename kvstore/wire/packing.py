@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.limits import FRAME_BYTES_MAX
 from kvstore.cluster.replication.messages import Chunk, Establish, Gap, Install, Promise, Pulled
-from kvstore.wire.frames import LENGTH_BYTES, FrameError, decode_frame, encode_frame
-from kvstore.wire.protocol import MESSAGES_MAX, Packed, SlotMessages
+from kvstore.wire.frames import LENGTH_BYTES, FrameError, encode_frame
+from kvstore.wire.node_protocol import MESSAGES_MAX, Packed, SlotMessages, decode_frame
 
 if TYPE_CHECKING:
     from kvstore.cluster.replication.messages import SlotMessage

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.cli.lost_nodes import Loss, _describe
-from kvstore.cluster.replication.survivors import Rescue
+from kvstore.cluster.replication.held_copies import Rescue
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client import drivers
+from kvstore.client import driver as driver_module
 from kvstore.client.exchange import Broken, Exchange, NotSent, Reply, Send, TimedOut
 from kvstore.client.sync import Client
 from kvstore.cluster.operations import Absent, Code, Conflict, Done, Failed, Found, Put, Stale
@@ -64,7 +64,7 @@ def test_a_call_without_a_flow_ends_like_one_with(
         def sleep(pause: float) -> None:
             bench.time += max(pause, 1e-6)
 
-        with patch.object(drivers, "time", SimpleNamespace(sleep=sleep)):
+        with patch.object(driver_module, "time", SimpleNamespace(sleep=sleep)):
             try:
                 end = db.get("k") if method == "get" else db.put("k", b"v", **options)
             except KVError as error:

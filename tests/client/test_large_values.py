@@ -15,7 +15,7 @@ import pytest
 import kvstore
 from kvstore import LargeValue, VersionConflict
 from kvstore.client import ClientCore, InProcessTransport, flows
-from kvstore.client.drivers import AsyncDriver
+from kvstore.client.async_driver import AsyncDriver
 from kvstore.client.large_values import uploads
 from kvstore.client.large_values.uploads import WINDOW_PARTS, WINDOW_PARTS_MAX
 from kvstore.client.lowlevel import plan_parallel_uploads

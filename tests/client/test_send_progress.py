@@ -16,7 +16,8 @@ from kvstore.client.exchange import Broken, Send, TimedOut
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.operations import Put
 from kvstore.system.clock import monotonic
-from kvstore.wire.frames import FrameDecoder, encode_frame
+from kvstore.wire.frames import encode_frame
+from kvstore.wire.node_protocol import node_decoder
 from kvstore.wire.protocol import PROTOCOL_VERSION, Hello, Request, Response, Welcome
 from kvstore.wire.releases import THIS_RELEASE
 from tests.support.waiting import WAIT_S, until
@@ -46,7 +47,7 @@ class Peer:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(self.certs / "node/node.crt", self.certs / "node/node.key")
             sock = context.wrap_socket(sock, server_side=True)
-        decoder = FrameDecoder(expect_magic=True)
+        decoder = node_decoder(expect_magic=True)
         with sock, suppress(OSError):
             while not self.test_ended.is_set() and (data := sock.recv(READ_BYTES)):
                 for frame in decoder.feed(data):

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from kvstore.client.transport import names
-from kvstore.client.transport.dialling import dial_async
+from kvstore.client.transport.dialling import dial_async, resolve_async
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -72,9 +72,9 @@ async def test_an_answer_that_took_long_is_kept_for_the_next_attempt(
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.5):  # it is kept for as long
-            await names.resolve_async("late.ring", 7401)
+            await resolve_async("late.ring", 7401)
     lookup = next(thread for thread in threading.enumerate() if thread.name == "resolve late.ring")
     answers.set()
     lookup.join()
-    assert (await names.resolve_async("late.ring", 7401))[0][4] == ("127.0.0.1", 7401)
+    assert (await resolve_async("late.ring", 7401))[0][4] == ("127.0.0.1", 7401)
     assert asked == ["late.ring"]

@@ -29,8 +29,8 @@ from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.client.transport.socket_links import SocketLinks
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.client.watch.async_watch import BEGINNING_MAX
 from kvstore.client.watch.session import WatchSession
-from kvstore.client.watch.watch import BEGINNING_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.wire.protocol import RouteQuery, Routes
@@ -432,7 +432,7 @@ async def test_many_asyncio_watches_begin_in_turns(aio_db: AsyncClient, monkeypa
         beginning.remove(session)
 
     monkeypatch.setattr(WatchSession, "begin", counted)
-    monkeypatch.setattr("kvstore.client.watch.watch._PERMIT_S", WAIT_S)
+    monkeypatch.setattr("kvstore.client.watch.async_watch._PERMIT_S", WAIT_S)
     watches = [aio_db.watch("a:") for _ in range(3 * BEGINNING_MAX)]
     await aio_db.put("a:1", 1)
     assert most == BEGINNING_MAX

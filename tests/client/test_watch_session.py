@@ -19,7 +19,7 @@ from kvstore.client.watch.session import BACKLOG_BYTES_MAX, HEARTBEAT_TIMEOUT_S,
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.operations import Code, Failed, Page
 from kvstore.cluster.records import encode_record, pack_version
-from kvstore.cluster.replication.outputs import WatchState
+from kvstore.cluster.replication.changes import WatchState
 from kvstore.errors import Overloaded, SlotsMissing, SlowWatcher, Unavailable
 from kvstore.wire.protocol import (
     FROM_NOW,

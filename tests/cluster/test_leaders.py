@@ -10,7 +10,7 @@ from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.records import pack_version
 from kvstore.cluster.replication.leaders import Leaders
 from kvstore.node.routing.summaries import pack_leads, unpack_leads
-from kvstore.wire.protocol import Leads
+from kvstore.wire.node_protocol import Leads
 
 N1, N2, N3 = 1, 2, 3
 

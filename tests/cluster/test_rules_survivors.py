@@ -6,10 +6,11 @@ import pytest
 
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.operations import Absent, Code, Done, Failed, Incr, Stale
+from kvstore.cluster.replication.changes import WatchState
+from kvstore.cluster.replication.held_copies import Rescue
 from kvstore.cluster.replication.messages import Accept, Refuse
-from kvstore.cluster.replication.outputs import WatchState
 from kvstore.cluster.replication.slot import Slot
-from kvstore.cluster.replication.survivors import Rescue, held_copy, plan_rescues
+from kvstore.cluster.replication.survivors import held_copy, plan_rescues
 from tests.support.core_harness import SLOT, Cluster
 
 

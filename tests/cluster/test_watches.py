@@ -11,15 +11,15 @@ import pytest
 from kvstore.cluster.operations import Atomic, Delete, Put
 from kvstore.cluster.records import decode_record, unpack_version
 from kvstore.cluster.replication import watches
+from kvstore.cluster.replication.changes import SUPERSEDED, WatchState
 from kvstore.cluster.replication.messages import Accept, Ack
-from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
-from kvstore.cluster.replication.watches import SUPERSEDED
+from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
 from tests.support.cold_store import make_cold
 from tests.support.core_harness import SLOT, Cluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change
 
 STARTED, MORE, TOO_OLD, MOVED = WatchState
 

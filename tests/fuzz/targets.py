@@ -58,9 +58,10 @@ from kvstore.storage.datadir import FORMAT_VERSION, DataDirError, _parsed
 from kvstore.storage.synced_mark import MARK_NAME, synced_sizes
 from kvstore.values.codec import pack_value, unpack_value, version_from_text, version_to_text
 from kvstore.values.json import dump_json, load_json
-from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
+from kvstore.wire.frames import FrameError, encode_frame
+from kvstore.wire.node_protocol import Packed, node_decoder
 from kvstore.wire.packing import unpack
-from kvstore.wire.protocol import MAGIC, Packed, Request, Routes
+from kvstore.wire.protocol import MAGIC, Request, Routes
 from tests.fuzz import backup_targets, entry_points, examples, redis_targets, serving_targets
 from tests.fuzz.scratch import SCRATCH
 
@@ -86,7 +87,7 @@ def frames(mutator: Mutator) -> bool:
     stream = b"".join(len(body).to_bytes(4, "big") + body for body in bodies)
     magic = rng.random() < 0.3
     stream = MAGIC * magic + (mutator.raw(stream) if rng.random() < 0.2 else stream)
-    decoder = FrameDecoder(expect_magic=magic)
+    decoder = node_decoder(expect_magic=magic)
     cut = rng.randrange(len(stream) + 1)
     is_accepted = False
     with suppress(FrameError):

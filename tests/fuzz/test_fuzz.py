@@ -28,7 +28,8 @@ from kvstore.serving import calls
 from kvstore.serving.problems import Problem
 from kvstore.storage.datadir import DataDirError, _parsed
 from kvstore.values.json import load_json
-from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
+from kvstore.wire.frames import FrameError, encode_frame
+from kvstore.wire.node_protocol import node_decoder
 from kvstore.wire.protocol import EndSnapshot, Request, SnapshotQuery
 from tests.fuzz import backup_targets, entry_points, serving_targets
 from tests.fuzz.examples import RECORDS, ROUTE_CHANGES, ROUTES, VERSION
@@ -170,7 +171,7 @@ def test_a_duplicate_name_among_many_is_found_quickly() -> None:
 )
 def test_a_negative_id_or_time_is_refused(frame: Request | SnapshotQuery) -> None:
     with pytest.raises(FrameError, match=">= 0"):
-        FrameDecoder().feed(encode_frame(frame))
+        node_decoder().feed(encode_frame(frame))
 
 
 @pytest.mark.parametrize("room_bytes", [-(2**63), 2**63])

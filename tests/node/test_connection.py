@@ -10,12 +10,13 @@ import pytest
 
 from kvstore.node.ports.connection import COLLECTED_BYTES_MAX, WRITE_PAUSE_BYTES, Connection
 from kvstore.wire.frames import encode_frame
-from kvstore.wire.protocol import MAGIC, Refused, TopologyDocument
+from kvstore.wire.node_protocol import TopologyDocument
+from kvstore.wire.protocol import MAGIC, Refused
 from tests.support.node_harness import HOST
 from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:
-    from kvstore.wire.protocol import Frame
+    from kvstore.wire.node_protocol import Frame
 
 pytestmark = pytest.mark.virtual_time
 

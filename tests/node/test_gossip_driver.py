@@ -14,7 +14,7 @@ from kvstore.cluster.gossip.swim import Sends, Swim
 from kvstore.node.clock import SystemClock
 from kvstore.node.cluster_clock import ClusterClock
 from kvstore.node.gossip import GossipDriver
-from kvstore.wire.protocol import Gossip
+from kvstore.wire.node_protocol import Gossip
 from tests.simulation.runtime.machines import SimClock
 from tests.simulation.runtime.network import Network
 from tests.simulation.runtime.process_loop import Process, Universe

@@ -15,7 +15,7 @@ from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.operations import Done, Put
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import unpack_version
-from kvstore.cluster.replication.outputs import WatchState
+from kvstore.cluster.replication.changes import WatchState
 from kvstore.node import watching
 from kvstore.node.watch_index import WatchIndex
 from kvstore.wire.protocol import FROM_NOW, Refused, SlotChanged, SlotTold, Watch, Watched

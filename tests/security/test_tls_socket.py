@@ -16,7 +16,8 @@ from kvstore.client.transport.tls_socket import RECORD_BYTES, secure
 from kvstore.cluster.operations import Found
 from kvstore.security.certificates import create_authority, create_node_certificate
 from kvstore.security.tls import Credentials
-from kvstore.wire.frames import FrameDecoder, encode_frame
+from kvstore.wire.frames import encode_frame
+from kvstore.wire.node_protocol import node_decoder
 from kvstore.wire.protocol import PROTOCOL_VERSION, Response, RouteQuery, Welcome
 from kvstore.wire.releases import THIS_RELEASE
 from tests.support.waiting import WAIT_S
@@ -40,7 +41,7 @@ def test_an_answer_in_the_last_record_of_a_large_one_is_found(tmp_path):
         accepted.settimeout(WAIT_S)
         context = Credentials(tmp_path / "node").server
         with context.wrap_socket(accepted, server_side=True) as connection:
-            decoder = FrameDecoder(expect_magic=True)
+            decoder = node_decoder(expect_magic=True)
             receive(connection, decoder, 1)
             welcome = Welcome(PROTOCOL_VERSION, "", "", 1, "n1", release=THIS_RELEASE)
             connection.sendall(encode_frame(welcome))

@@ -24,10 +24,10 @@ from kvstore.cluster.operations import (
 from kvstore.cluster.records import (
     pack_version,
 )
-from kvstore.wire.frames import FrameDecoder, encode_frame
+from kvstore.wire.frames import encode_frame
+from kvstore.wire.node_protocol import Frame, node_decoder
 from kvstore.wire.protocol import (
     PROTOCOL_VERSION,
-    Frame,
     Hello,
     Refused,
     Request,
@@ -173,7 +173,7 @@ class _Service(asyncio.Protocol):
     def __init__(self, cluster: FakeCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node
-        self.decoder = FrameDecoder(expect_magic=True)
+        self.decoder = node_decoder(expect_magic=True)
         self.transport: asyncio.Transport = None  # type: ignore[assignment]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -21,7 +21,7 @@ from kvstore.cluster.operations import (
     Operation,
     Result,
 )
-from kvstore.cluster.replication.outputs import WatchState
+from kvstore.cluster.replication.changes import WatchState
 from kvstore.cluster.topology.changes import TopologyChange, apply_change
 from kvstore.cluster.topology.codec import found_topology
 from kvstore.cluster.topology.document import Node as Member

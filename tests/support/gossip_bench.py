@@ -15,7 +15,7 @@ from kvstore.cluster.gossip.members import MemberState
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.wire.frames import encode_frame
-from kvstore.wire.protocol import Gossip
+from kvstore.wire.node_protocol import Gossip
 from tests.support.gossip_cluster import GossipCluster
 
 if TYPE_CHECKING:

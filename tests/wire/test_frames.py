@@ -25,31 +25,33 @@ from kvstore.cluster.operations import (
     Result,
     Scan,
 )
-from kvstore.cluster.replication.outputs import WatchState
+from kvstore.cluster.replication.changes import WatchState
 from kvstore.wire.frames import (
     LARGE_BYTES,
     LENGTH_BYTES,
-    FrameDecoder,
     FrameError,
-    decode_frame,
     encode_frame,
     encode_large,
+)
+from kvstore.wire.node_protocol import (
+    Founding,
+    Frame,
+    Gossip,
+    Leads,
+    Packed,
+    SlotMessages,
+    decode_frame,
+    node_decoder,
 )
 from kvstore.wire.protocol import (
     MAGIC,
     PROTOCOL_VERSION,
-    Founding,
-    Frame,
-    Gossip,
     Hello,
-    Leads,
-    Packed,
     Refused,
     Request,
     Response,
     RouteQuery,
     SlotChanged,
-    SlotMessages,
     SlotTold,
     Watch,
     Watched,
@@ -130,7 +132,7 @@ def test_any_split_gives_the_same_frames(
     sent: list[Frame], expect_magic: bool, data: st.DataObject
 ) -> None:
     stream = MAGIC * expect_magic + b"".join(map(encode_frame, sent))
-    decoder = FrameDecoder(expect_magic=expect_magic)
+    decoder = node_decoder(expect_magic=expect_magic)
     got = [frame for piece in data.draw(cut(stream)) for frame in decoder.feed(piece)]
     assert list(map(as_bytes, got)) == list(map(as_bytes, sent))
     assert list(map(type, got)) == list(map(type, sent))
@@ -139,7 +141,7 @@ def test_any_split_gives_the_same_frames(
 
 @given(st.lists(frames, min_size=1, max_size=4), st.data())
 def test_a_frame_is_complete_with_its_last_byte(sent: list[Frame], data: st.DataObject) -> None:
-    decoder = FrameDecoder()
+    decoder = node_decoder()
     encoded = [encode_frame(frame) for frame in sent]
     kept = data.draw(st.integers(0, len(encoded[-1]) - 1))
     got = decoder.feed(b"".join(encoded[:-1]) + encoded[-1][:kept])
@@ -152,7 +154,7 @@ def test_a_frame_is_complete_with_its_last_byte(sent: list[Frame], data: st.Data
 
 
 def test_a_frame_that_arrives_byte_by_byte_takes_no_extra_memory() -> None:
-    decoder = FrameDecoder(expect_magic=True)
+    decoder = node_decoder(expect_magic=True)
     encoded = encode_frame(Founding(b"x" * 1_000, b"y" * 1_000))
     for at, byte in enumerate(MAGIC + encoded[:-1]):
         assert decoder.feed(bytes([byte])) == []
@@ -174,7 +176,7 @@ large_frames: st.SearchStrategy[Frame] = st.one_of(
 def test_large_frames_arrive_whole_in_any_pieces(sent: list[Frame], data: st.DataObject) -> None:
     """A node gets bytes from its transport, and a client fills the decoder's own buffer."""
     stream = b"".join(map(encode_frame, sent))
-    decoder = FrameDecoder()
+    decoder = node_decoder()
     got: list[Frame] = []
     while stream:
         size = data.draw(st.sampled_from((1, 5, LARGE_BYTES // 2, 2 * LARGE_BYTES, len(stream))))
@@ -267,7 +269,7 @@ def test_text_that_is_no_utf8_is_a_frame_error() -> None:
 def test_a_wrong_magic_is_refused_at_its_first_wrong_byte(
     data: bytes,
 ) -> None:
-    decoder = FrameDecoder(expect_magic=True)
+    decoder = node_decoder(expect_magic=True)
     right = next(at for at in range(len(MAGIC)) if data[at : at + 1] != MAGIC[at : at + 1])
     assert decoder.feed(data[:right]) == []
     with pytest.raises(FrameError, match="this is not a kvstore client"):
@@ -276,10 +278,10 @@ def test_a_wrong_magic_is_refused_at_its_first_wrong_byte(
 
 def test_the_magic_is_expected_once_and_only_from_the_dialling_side() -> None:
     query = encode_frame(RouteQuery(1))
-    listening = FrameDecoder(expect_magic=True)
+    listening = node_decoder(expect_magic=True)
     assert listening.feed(MAGIC) == []
     assert listening.feed(query) == [RouteQuery(1)]
-    assert FrameDecoder().feed(query) == [RouteQuery(1)]
+    assert node_decoder().feed(query) == [RouteQuery(1)]
     with pytest.raises(FrameError):  # the magic read as a length is over any limit
         listening.feed(MAGIC + query)
 
@@ -316,7 +318,7 @@ WRONG = {
 
 @pytest.mark.parametrize("body", WRONG.values(), ids=WRONG.keys())
 def test_an_unknown_message_is_a_frame_error(body: bytes) -> None:
-    decoder = FrameDecoder()
+    decoder = node_decoder()
     with pytest.raises(FrameError, match="not a message of this protocol"):
         decoder.feed(encode_frame(RouteQuery(1)) + framed(body))
 
@@ -326,7 +328,7 @@ def test_an_unknown_message_is_a_frame_error(body: bytes) -> None:
 
 @pytest.mark.parametrize("claimed", [FRAME_BYTES_MAX + 1, 2**31, 2**32 - 1])
 def test_a_length_over_the_limit_is_refused_before_any_body(claimed: int) -> None:
-    decoder = FrameDecoder()
+    decoder = node_decoder()
     with pytest.raises(FrameError, match=rf"claims {claimed} bytes.*{FRAME_BYTES_MAX}"):
         decoder.feed(claimed.to_bytes(LENGTH_BYTES, "big"))
     assert decoder.buffered_bytes <= LENGTH_BYTES
@@ -334,15 +336,15 @@ def test_a_length_over_the_limit_is_refused_before_any_body(claimed: int) -> Non
 
 def test_an_http_port_is_recognised_by_its_answer() -> None:
     with pytest.raises(FrameError, match="an HTTP port"):
-        FrameDecoder().feed(b"HTTP/1.1 400 Bad Request\r\n")
+        node_decoder().feed(b"HTTP/1.1 400 Bad Request\r\n")
 
 
 def test_the_small_frame_limit_of_the_handshake_can_be_raised() -> None:
     large = encode_frame(Founding(b"x" * HANDSHAKE_BYTES_MAX, b""))
-    small = FrameDecoder(frame_bytes_max=HANDSHAKE_BYTES_MAX)
+    small = node_decoder(frame_bytes_max=HANDSHAKE_BYTES_MAX)
     with pytest.raises(FrameError, match=f"the limit here is {HANDSHAKE_BYTES_MAX}"):
         small.feed(large)
-    raised = FrameDecoder(frame_bytes_max=HANDSHAKE_BYTES_MAX)
+    raised = node_decoder(frame_bytes_max=HANDSHAKE_BYTES_MAX)
     assert raised.feed(b"") == []
     raised.frame_bytes_max = FRAME_BYTES_MAX
     assert len(raised.feed(large)) == 1
@@ -351,7 +353,7 @@ def test_the_small_frame_limit_of_the_handshake_can_be_raised() -> None:
 def test_a_large_length_prefix_reserves_no_memory() -> None:
     tracemalloc.start()
     try:
-        decoder = FrameDecoder()
+        decoder = node_decoder()
         assert decoder.feed(FRAME_BYTES_MAX.to_bytes(LENGTH_BYTES, "big") + b"\x99") == []
         assert decoder.buffered_bytes == LENGTH_BYTES + 1
         assert tracemalloc.get_traced_memory()[1] < KEPT_BYTES_MAX
@@ -402,7 +404,7 @@ BOMBS = {
 def test_a_decoding_bomb_is_a_frame_error_and_costs_no_memory(body: bytes) -> None:
     tracemalloc.start()
     try:
-        decoder = FrameDecoder()
+        decoder = node_decoder()
         with pytest.raises(FrameError, match="not a message of this protocol"):
             decoder.feed(framed(body))
         assert tracemalloc.get_traced_memory()[1] < 2 * len(body) + KEPT_BYTES_MAX
@@ -414,7 +416,7 @@ def test_a_value_may_be_moderately_deep() -> None:
     """The frame decoder must accept every depth that the limit for values allows."""
     value = msgspec.Raw(b"\x91" * 128 + b"\xc0")
     body = encode_frame(Request(1, 1, 1, False, 100, 0, [Put(b"k", value)], []))
-    (request,) = FrameDecoder().feed(body)
+    (request,) = node_decoder().feed(body)
     assert isinstance(request, Request)
     (op,) = request.ops
     assert isinstance(op, Put)

@@ -19,9 +19,10 @@ from kvstore.cluster.replication.messages import (
     SlotMessage,
 )
 from kvstore.cluster.replication.slot_config import SlotConfig
-from kvstore.wire.frames import FrameError, decode_frame, encode_frame
+from kvstore.wire.frames import FrameError, encode_frame
+from kvstore.wire.node_protocol import Packed, SlotMessages, decode_frame
 from kvstore.wire.packing import PACK_BYTES_MAX, PACK_BYTES_MIN, encode_slots, unpack
-from kvstore.wire.protocol import Packed, RouteQuery, SlotMessages
+from kvstore.wire.protocol import RouteQuery
 
 BALLOT = Ballot(3, 0xA11CE)
 CONFIG = SlotConfig(((0xA11CE, 0xB0B, 0xCA01),))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping
     from types import TracebackType
 
-    from kvstore.client.drivers import AsyncDriver
+    from kvstore.client.async_driver import AsyncDriver
     from kvstore.client.outcomes import Key
 
 _CLOSED: Final = "this file is closed"

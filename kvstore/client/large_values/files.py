@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from kvstore.client.core import ClientCore
-    from kvstore.client.drivers import Driver
+    from kvstore.client.driver import Driver
     from kvstore.client.exchange import Flow
 
 MODES: Final = ("rb", "wb", "xb", "ab")

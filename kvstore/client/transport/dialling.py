@@ -11,10 +11,11 @@ different nodes, whole handshakes compete (`first_to_accept`), and not only TCP 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.client.exchange import NotSent
-from kvstore.client.transport.names import is_numeric, may_be_several_nodes, resolve_async
+from kvstore.client.transport.names import is_numeric, looked_up, may_be_several_nodes
 from kvstore.client.transport.silence import NEXT_ADDRESS_S
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
@@ -144,3 +145,26 @@ async def dial_async(
         host = str(socket_address[0])
         port = socket_address[1]
     return await loop.create_connection(make, host, port, ssl=context, server_hostname=name)
+
+
+async def resolve_async(host: str, port: int) -> AddressInfos:
+    """Return the addresses of a host. The caller sets the time limit.
+
+    Raises:
+        OSError: the host is unknown.
+    """
+    loop = asyncio.get_running_loop()
+    found = looked_up(host, port)
+    waiter: asyncio.Future[None] = loop.create_future()
+
+    def resume() -> None:
+        if not waiter.done():  # else it was cancelled
+            waiter.set_result(None)
+
+    def wake(_: object) -> None:
+        with suppress(RuntimeError):  # the loop was closed meanwhile
+            loop.call_soon_threadsafe(resume)
+
+    found.add_done_callback(wake)
+    await waiter
+    return list(found.result())

@@ -15,7 +15,8 @@ from kvstore.wire.protocol import PausedRead, Request, RouteQuery, SlotChanged, 
 
 if TYPE_CHECKING:
     from kvstore.client.transport.stream_links import Receiver
-    from kvstore.wire.protocol import Frame, Response, Routes, Watch
+    from kvstore.wire.node_protocol import Frame
+    from kvstore.wire.protocol import Response, Routes, Watch
 
 IN_PROCESS: Final = "in-process"
 """Placeholder address of the node in this process."""

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from kvstore.wire.frames import FrameDecoder
-    from kvstore.wire.protocol import Frame
+    from kvstore.wire.protocol import ToClient
 
 PROGRESS_INTERVAL_S: Final = 1.0
 """Seconds without a complete frame after which arriving bytes are reported, as often as heartbeats
@@ -24,12 +24,12 @@ PROGRESS_INTERVAL_S: Final = 1.0
 class WatchDecoder:
     """Wraps a connection's decoder. `now` is a monotonic clock in seconds."""
 
-    def __init__(self, decoder: FrameDecoder, now: Callable[[], float]) -> None:
+    def __init__(self, decoder: FrameDecoder[ToClient], now: Callable[[], float]) -> None:
         self._decoder = decoder
         self._now = now
         self._reported_at = now()
 
-    def feed(self, data: bytes) -> Sequence[Frame | PartialFrame]:
+    def feed(self, data: bytes) -> Sequence[ToClient | PartialFrame]:
         """Add received bytes. Return the completed frames, or a `PartialFrame` if one is due.
 
         Raises:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
+from kvstore.client.watch.async_watch import AsyncWatch
 from kvstore.client.watch.session import WatchSession
-from kvstore.client.watch.watch import AsyncWatch, Watch
+from kvstore.client.watch.watch import Watch
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.values.codec import check_key
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
     from kvstore.client.watch.queue import WatchQueue
-    from kvstore.cluster.replication.messages import Change
+    from kvstore.cluster.replication.changes import Change
 
 WINDOW_SLOTS: Final = 64
 """The number of slots that one `Reset` covers at most. They are fetched together."""

@@ -24,7 +24,7 @@ from kvstore.common.log import get_logger
 from kvstore.errors import KVError
 from kvstore.node.membership.founding import ask
 from kvstore.node.membership.moved_nodes import next_readdress
-from kvstore.wire.protocol import TopologyQuery
+from kvstore.wire.node_protocol import TopologyQuery
 
 if TYPE_CHECKING:
     from collections.abc import Callable

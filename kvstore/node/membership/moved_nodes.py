@@ -30,13 +30,13 @@ from kvstore.cluster.topology.system_slot import voters
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
 from kvstore.node.membership.founding import ask, greet
-from kvstore.wire.protocol import (
+from kvstore.wire.node_protocol import (
     ChangeTopology,
     TopologyChanged,
     TopologyDocument,
     TopologyQuery,
-    Welcome,
 )
+from kvstore.wire.protocol import Welcome
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

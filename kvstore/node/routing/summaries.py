@@ -9,7 +9,7 @@ import struct
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.records import VERSION_BYTES
-from kvstore.wire.protocol import Leads
+from kvstore.wire.node_protocol import Leads
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

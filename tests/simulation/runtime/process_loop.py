@@ -26,7 +26,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.client.transport import dialling
-from kvstore.client.transport.names import resolve_async
+from kvstore.client.transport.dialling import resolve_async
 from kvstore.common import listening
 from kvstore.node.ports import port as node_port
 from kvstore.node.tasks import fatal_error_of

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvstore.cluster.replication import watches
+from kvstore.cluster.replication.changes import SUPERSEDED
 from kvstore.cluster.replication.feed import Feed
 from kvstore.cluster.replication.outputs import CommittedChange
-from kvstore.cluster.replication.watches import SUPERSEDED
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.seeds import chunks
 from tests.simulation.walks.watch_walk import WatchedWorld

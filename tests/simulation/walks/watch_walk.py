@@ -12,10 +12,10 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.records import record_version, unpack_version
+from kvstore.cluster.replication.changes import SUPERSEDED, WatchState
 from kvstore.cluster.replication.key_log import decode_entry
-from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
+from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
 from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.replication.watches import SUPERSEDED
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.walks.busy_walk import BusyWorld
 from tests.simulation.walks.random_walk import SLOT, SimNode

@@ -14,7 +14,8 @@ from kvstore.cluster.transactions.participant import Participant
 from kvstore.cluster.transactions.transactions import Transactions
 from kvstore.errors import Unavailable
 from kvstore.wire.frames import LENGTH_BYTES
-from kvstore.wire.protocol import Gossip, tag_of
+from kvstore.wire.node_protocol import Gossip
+from kvstore.wire.protocol import tag_of
 from tests.simulation.planted.transactions import wrap
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.runtime.disk import Disk, DiskCommit
