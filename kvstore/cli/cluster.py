@@ -43,12 +43,12 @@ from kvstore.client.address import parse_url
 from kvstore.common.shared_directory import SCHEME as DIRECTORY_SCHEME
 from kvstore.common.units import counted, human_bytes, human_time
 from kvstore.errors import BadRequest, Unavailable
-from kvstore.node.views.status_records import SlotStatus
+from kvstore.node.status.status_records import SlotStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from kvstore.node.views.cluster_report import ClusterReport, MachineRow, NodeRow
+    from kvstore.node.status.cluster_report import ClusterReport, MachineRow, NodeRow
     from kvstore.wire.protocol import Routes
 
 WATCH_INTERVAL_S: Final = 1.0

@@ -1,9 +1,9 @@
 """`kvstore doctor`: find problems, and say how to solve them.
 
 There are two groups of checks. The cluster checks list the problems in the cluster report
-(`views.diagnosis`), and test whether this machine reaches each node. The machine checks measure the
-resources available to a node with its data in ``--dir``, so they are useful even before there is a
-cluster.
+(`status.diagnosis`), and test whether this machine reaches each node. The machine checks measure
+the resources available to a node with its data in ``--dir``, so they are useful even before there
+is a cluster.
 
 A check ends as ok, advice, warn or bad. "bad" costs availability or safety now; "warn" will do so
 when something else fails; with "advice" nothing is wrong yet. Every check that is not ok says what
@@ -48,7 +48,7 @@ from kvstore.system.resources import PLAIN_BUILD, disk_usage, open_files_limits,
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from kvstore.node.views.cluster_report import ClusterReport, NodeRow
+    from kvstore.node.status.cluster_report import ClusterReport, NodeRow
     from kvstore.wire.protocol import Routes
 
 State = Literal["ok", "advice", "warn", "bad"]

@@ -27,7 +27,7 @@ from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.replication.survivors import plan_rescues
 from kvstore.common.units import counted
 from kvstore.errors import BadRequest, Unavailable
-from kvstore.node.views.diagnosis.wording import join_names
+from kvstore.node.status.diagnosis.wording import join_names
 from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 from kvstore.cli.admin import ask_newest_report, find_machine, learn_newest_routes
 from kvstore.common.units import counted
 from kvstore.errors import BadRequest, SetupError, Unavailable
-from kvstore.node.views.cluster_report import nodes_by_machine
-from kvstore.node.views.diagnosis.wording import join_names
+from kvstore.node.status.cluster_report import nodes_by_machine
+from kvstore.node.status.diagnosis.wording import join_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

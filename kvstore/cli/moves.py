@@ -13,14 +13,14 @@ from kvstore.cli.admin import ask_nodes, report_of
 from kvstore.cli.output import print_columns, print_json, stderr_console
 from kvstore.common.units import counted, human_bytes
 from kvstore.errors import Unavailable
-from kvstore.node.views.diagnosis.wording import join_names
-from kvstore.node.views.placement_records import MovesReport, MovesStatus, total_moves
+from kvstore.node.status.diagnosis.wording import join_names
+from kvstore.node.status.placement_records import MovesReport, MovesStatus, total_moves
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import TracebackType
 
-    from kvstore.node.views.cluster_report import NodeRow
+    from kvstore.node.status.cluster_report import NodeRow
     from kvstore.wire.protocol import RouteNode
 
 LINE_INTERVAL_S: Final = 5.0

@@ -19,8 +19,8 @@ from kvstore.client.usage.sizes import SizeReport
 from kvstore.http.context import Call, Route
 from kvstore.http.forms import JSON
 from kvstore.http.messages import Answer
-from kvstore.node.views.cluster_report import ClusterReport
-from kvstore.node.views.placement_records import (
+from kvstore.node.status.cluster_report import ClusterReport
+from kvstore.node.status.placement_records import (
     MovesStatus,
     OperatorChange,
     PlannedChange,
@@ -28,7 +28,7 @@ from kvstore.node.views.placement_records import (
     QuorumsStatus,
     TopologyStatus,
 )
-from kvstore.node.views.status_records import NodeStatus, SlotStatus
+from kvstore.node.status.status_records import NodeStatus, SlotStatus
 
 _REF: Final = "#/components/schemas/"
 

@@ -18,7 +18,7 @@ from kvstore.http.access import CALLER
 from kvstore.http.bodies import read_body
 from kvstore.http.context import Call, Route, json_answer
 from kvstore.http.problems import ProblemError
-from kvstore.node.views.placement_records import OperatorChange, PlannedChange
+from kvstore.node.status.placement_records import OperatorChange, PlannedChange
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -1,7 +1,7 @@
 """The free space of the data directory's disk, and the reserve below which the disk counts as full.
 
 A check costs a system call and reads several engine properties, so it is not made for each
-operation: `views.health` decides when to check. Below the reserve the node accepts no writes that
+operation: `status.health` decides when to check. Below the reserve the node accepts no writes that
 need more space (`replication.space`). It accepts them again once the free space exceeds the reserve
 by an eighth, so that it does not switch back and forth while the engine rewrites files.
 
@@ -12,7 +12,7 @@ load the engine falls behind, and its next compaction needs more: then that spac
 free. Otherwise RocksDB would fill the disk and compact nothing more, so deletes would free nothing.
 
 RocksDB frees the space of deleted records when it compacts, not when they are deleted. On a nearly
-full disk, `views.health` makes it compact sooner (`Engine.limit_waste`).
+full disk, `status.health` makes it compact sooner (`Engine.limit_waste`).
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from kvstore.cli import quorums
 from kvstore.cli.admin import ask_report
-from kvstore.node.views.census import Census, take_census
-from kvstore.node.views.placement_records import ConfigStatus, QuorumsStatus
+from kvstore.node.status.census import Census, take_census
+from kvstore.node.status.placement_records import ConfigStatus, QuorumsStatus
 from tests.support.cluster_processes import command_here
 from tests.support.fake_admin import FakeAdmin
 

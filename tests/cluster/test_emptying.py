@@ -8,7 +8,7 @@ from kvstore.cluster.replication import transfer
 from kvstore.cluster.replication.emptying import EMPTIED_RECORD, may_empty
 from kvstore.cluster.replication.messages import Chunk
 from kvstore.cluster.replication.survivors import held_copy, plan_rescues
-from kvstore.node.views.health import Health
+from kvstore.node.status.health import Health
 from tests.cluster.test_continued_copies import exchange, lose_primary, small_sizes  # noqa: F401
 from tests.cluster.test_long_logs import assert_equal, fall_behind, miss, write
 from tests.simulation.runtime.machines import SimClock

@@ -52,7 +52,7 @@ from kvstore.http.idempotency import operation_id_of
 from kvstore.http.problems import ProblemError
 from kvstore.http.targets import Query, decode_percent, split_target
 from kvstore.node.ports.load_shedding import head_of
-from kvstore.node.views.placement_records import OperatorChange
+from kvstore.node.status.placement_records import OperatorChange
 from kvstore.server.settings import load_settings
 from kvstore.storage.datadir import FORMAT_VERSION, DataDirError, _parsed
 from kvstore.storage.synced_mark import MARK_NAME, synced_sizes

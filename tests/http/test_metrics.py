@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore.cluster.operations import ABSENT, Get, Incr, Put
 from kvstore.common.traffic import LATENCY_BOUNDS_S, Metrics, Tally, Traffic
 from kvstore.http.exposition import expose
-from kvstore.node.views.cluster_report import ClusterReport
+from kvstore.node.status.cluster_report import ClusterReport
 from tests.support.fake_node import FakeNode
 from tests.support.node_harness import RAW, running
 from tests.support.reports import REPORT

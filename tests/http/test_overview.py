@@ -15,7 +15,7 @@ from kvstore.cluster.topology.changes import Pace
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import Unavailable
 from kvstore.http.overview import Overview
-from kvstore.node.views.status_records import ARRIVAL_MS
+from kvstore.node.status.status_records import ARRIVAL_MS
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
 from tests.support.waiting import WAIT_S, until
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from kvstore.node.node import Node
-    from kvstore.node.views.cluster_report import ClusterReport
+    from kvstore.node.status.cluster_report import ClusterReport
 
 pytestmark = pytest.mark.virtual_time
 

@@ -9,8 +9,8 @@ import kvstore
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication import transfer
 from kvstore.http.overview import Overview
-from kvstore.node.views.catching_up import BEHIND, REPLACING, STARTING, UNCONFIRMED
-from kvstore.node.views.lag import LAG_MS_MAX
+from kvstore.node.status.catching_up import BEHIND, REPLACING, STARTING, UNCONFIRMED
+from kvstore.node.status.lag import LAG_MS_MAX
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
 from tests.support.waiting import WAIT_S
 

@@ -73,7 +73,7 @@ async def test_nodes_stay_ready_while_they_serve_through_another_node(
             lambda: all(table.leaders_of(range(SLOT_COUNT)) == preferred for table in tables),
             "no slot changes its primary any more",
         )
-        monkeypatch.setattr("kvstore.node.views.status_board.HANDOVER_GRACE_MS", 0)
+        monkeypatch.setattr("kvstore.node.status.status_board.HANDOVER_GRACE_MS", 0)
         cut_link(one, other)
         await until(
             lambda: not any(site.node.board.not_ready_reason() for site in cluster.sites),

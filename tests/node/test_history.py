@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from kvstore.common.traffic import Traffic
-from kvstore.node.views.events import Event, merge_events
-from kvstore.node.views.history import CHECK_INTERVAL_MS, SAMPLE_MS, START_GRACE_MS, History, Totals
-from kvstore.node.views.status_records import MemberStatus
+from kvstore.node.status.events import Event, merge_events
+from kvstore.node.status.history import (
+    CHECK_INTERVAL_MS,
+    SAMPLE_MS,
+    START_GRACE_MS,
+    History,
+    Totals,
+)
+from kvstore.node.status.status_records import MemberStatus
 
 SLOTS = 8
 

@@ -9,7 +9,7 @@ import pytest
 from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.scheduling.digest import RANGE_BYTES
 from kvstore.cluster.scheduling.steps import WHOLE_STEP_MS
-from kvstore.node.views.key_count import BUSY_US_PER_MS, SAMPLE_SLOTS, KeyCount
+from kvstore.node.status.key_count import BUSY_US_PER_MS, SAMPLE_SLOTS, KeyCount
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
 from tests.support.cold_store import make_cold

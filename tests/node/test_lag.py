@@ -3,7 +3,7 @@
 from kvstore.cluster.ballot import Ballot, Position
 from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.slot_config import SlotConfig
-from kvstore.node.views.lag import LAG_MS_MAX, Lag
+from kvstore.node.status.lag import LAG_MS_MAX, Lag
 
 
 class LedSlot:

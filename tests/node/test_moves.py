@@ -28,8 +28,8 @@ from kvstore.cluster.topology.changes import (
 )
 from kvstore.cluster.topology.document import TopologyError
 from kvstore.cluster.topology.owners import owners_of
-from kvstore.node.views.placement_records import Newcomer
-from kvstore.node.views.status_board import HANDOVER_GRACE_MS
+from kvstore.node.status.placement_records import Newcomer
+from kvstore.node.status.status_board import HANDOVER_GRACE_MS
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import PART_ROW, prefix_end
 from tests.support.cluster_harness import SLOT_COUNT, Cluster, Site, all_at, running_cluster
@@ -150,7 +150,7 @@ async def test_nodes_stay_ready_while_slots_move(tmp_path: Path) -> None:
 
 
 async def test_a_handover_does_not_count_from_the_slot_s_last_outage(monkeypatch) -> None:
-    monkeypatch.setattr("kvstore.node.views.status_board.COUNT_CACHE_MS", 60_000)
+    monkeypatch.setattr("kvstore.node.status.status_board.COUNT_CACHE_MS", 60_000)
     async with running() as site:
         board, table = site.node.board, type(site.node.table)
 

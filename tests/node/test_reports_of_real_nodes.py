@@ -9,7 +9,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication import transfer
 from kvstore.cluster.replication.outputs import Finding
 from kvstore.http.overview import Overview
-from kvstore.node.views.diagnosis import find_problems
+from kvstore.node.status.diagnosis import find_problems
 from kvstore.storage.engine import Table
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
 from tests.support.waiting import WAIT_S, until

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.cluster.large_values import part_key
 from kvstore.cluster.replication.slot import Slot
-from kvstore.node.views import slot_size
+from kvstore.node.status import slot_size
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.node.views.loop_stalls import STALL_MS, WINDOW_MS, LoopStalls
+from kvstore.node.status.loop_stalls import STALL_MS, WINDOW_MS, LoopStalls
 from tests.support.node_harness import running
 from tests.support.waiting import until
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.cluster.replication.connectivity import LinkReport
-from kvstore.node.views.unserved import SAMPLE_MS, STALLED_MS, Unserved
+from kvstore.node.status.unserved import SAMPLE_MS, STALLED_MS, Unserved
 from tests.support.core_harness import SLOT, Cluster
 
 

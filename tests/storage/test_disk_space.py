@@ -15,8 +15,8 @@ import kvstore
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.clock import SystemClock
+from kvstore.node.status.health import CHECK_INTERVAL_MS, Health
 from kvstore.node.ticker import Ticker
-from kvstore.node.views.health import CHECK_INTERVAL_MS, Health
 from kvstore.storage.content_files import ContentFiles
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import Table

@@ -31,10 +31,10 @@ from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.clock import SystemClock
 from kvstore.node.dialling import Dialler
 from kvstore.node.ports.sampler import Sampler
-from kvstore.node.views.held_slots import HeldSlots, slot_bits
-from kvstore.node.views.history import History
-from kvstore.node.views.node_report import make_report
-from kvstore.node.views.placement_records import (
+from kvstore.node.status.held_slots import HeldSlots, slot_bits
+from kvstore.node.status.history import History
+from kvstore.node.status.node_report import make_report
+from kvstore.node.status.placement_records import (
     ConfigStatus,
     LossStatus,
     MovesStatus,
@@ -47,7 +47,7 @@ from kvstore.node.views.placement_records import (
     TopologyNode,
     TopologyStatus,
 )
-from kvstore.node.views.status_records import MemberStatus, NodeStatus, SlotStatus
+from kvstore.node.status.status_records import MemberStatus, NodeStatus, SlotStatus
 from kvstore.node.watching import Listener, Watching
 from kvstore.security.access import EVERYTHING, Access, Gate
 from kvstore.security.node_security import NodeSecurity

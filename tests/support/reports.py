@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.node.views.cluster_report import ClusterReport, NodeRow
+from kvstore.node.status.cluster_report import ClusterReport, NodeRow
 
 REPORT = ClusterReport(
     cluster="c",

@@ -26,7 +26,7 @@ from kvstore.client import ClientCore
 from kvstore.client.lowlevel import AsyncDriver, Send, StreamTransport, cluster_time, run_flow
 from kvstore.cluster.records import expires_at_ms, record_version
 from kvstore.errors import SetupError, Unavailable
-from kvstore.node.views.status_records import BackupPoint
+from kvstore.node.status.status_records import BackupPoint
 from kvstore.wire.protocol import Report, ReportQuery
 
 if TYPE_CHECKING:

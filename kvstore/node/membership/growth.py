@@ -45,7 +45,7 @@ class _Figures(msgspec.Struct, frozen=True):
 
 
 class _Report(msgspec.Struct, frozen=True):
-    """The fields of `views.node_report.NodeReport` that matter here."""
+    """The fields of `status.node_report.NodeReport` that matter here."""
 
     figures: _Figures
     room_bytes: int | None = None

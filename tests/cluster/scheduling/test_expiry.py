@@ -25,7 +25,7 @@ from kvstore.cluster.records import encode_record, pack_version
 from kvstore.cluster.replication import scan
 from kvstore.cluster.replication.messages import Accept
 from kvstore.cluster.scheduling import expiry
-from kvstore.node.views.health import Health
+from kvstore.node.status.health import Health
 from kvstore.storage.engine import EngineError, Table, TableDamage
 from tests.simulation.runtime.machines import SimClock
 from tests.simulation.runtime.process_loop import Universe

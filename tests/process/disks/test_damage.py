@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure, Unavailable
-from kvstore.node.views.status_records import SPENT
+from kvstore.node.status.status_records import SPENT
 from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes

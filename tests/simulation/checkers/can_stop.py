@@ -10,8 +10,8 @@ from collections import Counter, defaultdict, deque
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.replication.quorum import is_quorum
-from kvstore.node.views.census import take_census
-from kvstore.node.views.lag import LAG_MS_MAX
+from kvstore.node.status.census import take_census
+from kvstore.node.status.lag import LAG_MS_MAX
 from tests.simulation.runtime.process_loop import Violation
 
 if TYPE_CHECKING:

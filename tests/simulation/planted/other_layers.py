@@ -24,7 +24,7 @@ from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.loop import CoreLoop
 from kvstore.node.membership.membership import Membership
 from kvstore.node.routing.router import Router
-from kvstore.node.views.lag import Lag
+from kvstore.node.status.lag import Lag
 from kvstore.storage.engine import Table
 from kvstore.storage.tick_store import TickStore
 from kvstore.wire.protocol import FROM_NOW

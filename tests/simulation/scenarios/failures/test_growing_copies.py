@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from kvstore.cluster.topology.changes import Leave, Replicate
-from kvstore.node.views.placement_records import Newcomer
+from kvstore.node.status.placement_records import Newcomer
 from kvstore.storage.engine import EngineStats
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.runtime.machines import RESERVE_BYTES, Machine

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.node.views.status_records import SlowNode
+from kvstore.node.status.status_records import SlowNode
 
 if TYPE_CHECKING:
     from kvstore.cluster.slot_table import SlotTable

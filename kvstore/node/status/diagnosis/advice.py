@@ -6,15 +6,15 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from kvstore.common.units import human_time
-from kvstore.node.views.cluster_report import Diagnosis
-from kvstore.node.views.diagnosis.few_copies import one_copy
-from kvstore.node.views.diagnosis.other_clusters import reused_addresses
-from kvstore.node.views.diagnosis.running_nodes import reported_advice
-from kvstore.node.views.diagnosis.wording import join_names, share_of_keys
-from kvstore.node.views.status_records import name_order
+from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.diagnosis.few_copies import one_copy
+from kvstore.node.status.diagnosis.other_clusters import reused_addresses
+from kvstore.node.status.diagnosis.running_nodes import reported_advice
+from kvstore.node.status.diagnosis.wording import join_names, share_of_keys
+from kvstore.node.status.status_records import name_order
 
 if TYPE_CHECKING:
-    from kvstore.node.views.cluster_report import ClusterReport
+    from kvstore.node.status.cluster_report import ClusterReport
 
 COPIES_MIN: Final = 3
 """The fewest copies, nodes and machines with which the loss of one stops no key."""

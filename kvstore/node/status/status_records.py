@@ -169,7 +169,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Data sent to other nodes, without gossip."""
     watches: int = 0
     loop_stalls_total: int = 0
-    """See `views.loop_stalls`."""
+    """See `status.loop_stalls`."""
     loop_stall_longest_ms: float = 0.0
     certificate_days: float | None = None
     """Until the node's certificate expires, or its authority if that is sooner; None without."""
@@ -190,7 +190,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     keys_exact: bool = True
     """Whether `keys_estimate` is right within a percent."""
     advice: list[str] = []
-    """What an operator should do in time, although nothing is wrong yet (`views.diagnosis`)."""
+    """What an operator should do in time, although nothing is wrong yet (`status.diagnosis`)."""
     trusted_authorities: list[str] = []
     """Fingerprints of the authorities that the node trusts; empty without certificates."""
     signing_authorities: list[str] = []

@@ -1,6 +1,6 @@
 """Decides whether a node has caught up, so that a rollout may stop the next one.
 
-Only the primary of a slot knows whether a copy is behind (`views.lag`). A node has caught up once
+Only the primary of a slot knows whether a copy is behind (`status.lag`). A node has caught up once
 the primaries of all its slots have confirmed that. It then stays so until one of them reports the
 opposite. A missing report changes nothing, because one frozen node would fail all others' probes.
 
@@ -14,13 +14,13 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.topology.system_slot import owners
-from kvstore.node.views.held_slots import numbers_in
+from kvstore.node.status.held_slots import numbers_in
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from kvstore.cluster.topology.document import Node, Topology
-    from kvstore.node.views.node_report import NodeReport
+    from kvstore.node.status.node_report import NodeReport
 
 UNCONFIRMED: Final = "the primaries of some of this node's slots have not reported"
 STARTING: Final = "a process of this node does not serve"

@@ -1,4 +1,4 @@
-"""What a node reports of itself, for the report on the whole cluster (`views.cluster_report`).
+"""What a node reports of itself, for the report on the whole cluster (`status.cluster_report`).
 
 A node reports only what it knows better than others: its figures, the slots that it serves, and
 the nodes that it does not reach. What that means for the cluster is not diagnosed here.
@@ -13,16 +13,16 @@ import msgspec
 from kvstore.cluster.limits import REPLICAS_DEFAULT
 from kvstore.errors import Unavailable
 from kvstore.node.routing.disk_room import ROOM_BYTES_MAX
-from kvstore.node.views.events import Event
-from kvstore.node.views.held_slots import HeldSlots
-from kvstore.node.views.history import Sample
-from kvstore.node.views.placement_records import ConfigStatus, MovesReport, total_moves
-from kvstore.node.views.status_records import NodeStatus
+from kvstore.node.status.events import Event
+from kvstore.node.status.held_slots import HeldSlots
+from kvstore.node.status.history import Sample
+from kvstore.node.status.placement_records import ConfigStatus, MovesReport, total_moves
+from kvstore.node.status.status_records import NodeStatus
 
 if TYPE_CHECKING:
-    from kvstore.node.views.history import History
-    from kvstore.node.views.placement_queries import PlacementQueries
-    from kvstore.node.views.status_board import StatusBoard
+    from kvstore.node.status.history import History
+    from kvstore.node.status.placement_queries import PlacementQueries
+    from kvstore.node.status.status_board import StatusBoard
     from kvstore.storage.disk_space import DiskSpace
 
 

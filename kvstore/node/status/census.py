@@ -3,7 +3,7 @@
 Only a slot's primary knows its members for certain, so each node reports the slots that it leads,
 grouped by their members. A slot can be served while one of its members reaches a majority of each
 of its member sets (rule 9 of `protocol.md`). It has two member sets while its members change. A
-member whose copy is behind (`views.lag`) cannot take the place of one that stops.
+member whose copy is behind (`status.lag`) cannot take the place of one that stops.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from kvstore.cluster.ballot import NodeId
-    from kvstore.node.views.placement_records import ConfigStatus
+    from kvstore.node.status.placement_records import ConfigStatus
 
 
 class Census(NamedTuple):

@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.common.units import counted, human_bytes
-from kvstore.node.views.cluster_report import Diagnosis
-from kvstore.node.views.diagnosis.wording import (
+from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.diagnosis.wording import (
     join_names,
     share_of_keys,
     slots_named,
     unusable_keys,
 )
-from kvstore.node.views.status_records import name_order
+from kvstore.node.status.status_records import name_order
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.node.views.cluster_report import AwaitedCopy, ClusterReport
-    from kvstore.node.views.status_records import BlockedKeys
+    from kvstore.node.status.cluster_report import AwaitedCopy, ClusterReport
+    from kvstore.node.status.status_records import BlockedKeys
 
 COPIES_LISTED_MAX: Final = 3
 

@@ -15,10 +15,10 @@ from kvstore.cluster.replication.slot import Candidate, Primary
 from kvstore.cluster.topology.document import AWAY, LEAVING
 from kvstore.common.units import counted
 from kvstore.node.recovery import has_founded_alone
-from kvstore.node.views.held_slots import HeldSlots, SlotSize, WaitingSlots, slot_bits
-from kvstore.node.views.history import Totals
-from kvstore.node.views.slow_nodes import slow_nodes
-from kvstore.node.views.status_records import (
+from kvstore.node.status.held_slots import HeldSlots, SlotSize, WaitingSlots, slot_bits
+from kvstore.node.status.history import Totals
+from kvstore.node.status.slow_nodes import slow_nodes
+from kvstore.node.status.status_records import (
     ARRIVAL_MS,
     BackupPoint,
     MemberStatus,
@@ -26,8 +26,8 @@ from kvstore.node.views.status_records import (
     SlotStatus,
     name_order,
 )
-from kvstore.node.views.transaction_status import transaction_status
-from kvstore.node.views.unserved import Unserved
+from kvstore.node.status.transaction_status import transaction_status
+from kvstore.node.status.unserved import Unserved
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,10 +46,10 @@ if TYPE_CHECKING:
     from kvstore.node.ports.quota import Quota
     from kvstore.node.routing.router import Router
     from kvstore.node.snapshots import Snapshots
-    from kvstore.node.views.health import Health
-    from kvstore.node.views.held_slots import MemberSets
-    from kvstore.node.views.key_count import KeyCount
-    from kvstore.node.views.loop_stalls import LoopStalls
+    from kvstore.node.status.health import Health
+    from kvstore.node.status.held_slots import MemberSets
+    from kvstore.node.status.key_count import KeyCount
+    from kvstore.node.status.loop_stalls import LoopStalls
     from kvstore.node.watching import Watching
     from kvstore.security.node_security import NodeSecurity
     from kvstore.storage.disk_backlog import DiskBacklog

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.node.routing.route_table import ABSENT
-from kvstore.node.views.diagnosis.wording import (
+from kvstore.node.status.diagnosis.wording import (
     join_names,
     names_with_is_or_are,
     share_of_keys,
@@ -15,7 +15,7 @@ from kvstore.node.views.diagnosis.wording import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.node.views.cluster_report import ClusterReport, Diagnosis, NodeRow
+    from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, NodeRow
 
 FEWER_COPIES: Final = (
     "dead-nodes",

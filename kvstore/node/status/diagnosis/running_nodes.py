@@ -10,15 +10,15 @@ from kvstore.cluster.clock_vote import DISAGREEMENT_MS, TRUSTED_MS, votes
 from kvstore.cluster.replication.slow_nodes import OUTLIER_SYNC_MS
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.common.units import human_bytes, human_time
-from kvstore.node.views.cluster_report import Diagnosis
-from kvstore.node.views.diagnosis.wording import join_names, names_with_is_or_are
-from kvstore.node.views.status_records import ARRIVAL_MS, SPENT
+from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.diagnosis.wording import join_names, names_with_is_or_are
+from kvstore.node.status.status_records import ARRIVAL_MS, SPENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from kvstore.node.views.cluster_report import ClusterReport
-    from kvstore.node.views.status_records import NodeStatus
+    from kvstore.node.status.cluster_report import ClusterReport
+    from kvstore.node.status.status_records import NodeStatus
 
 SLOW_SYNC_MS: Final = 20.0
 """Threshold for a slow disk. Each write waits for a sync on two nodes."""

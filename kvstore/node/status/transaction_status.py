@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from kvstore.node.views.status_records import BlockedKeys, TransactionStatus, name_order
+from kvstore.node.status.status_records import BlockedKeys, TransactionStatus, name_order
 
 if TYPE_CHECKING:
     from collections.abc import Callable

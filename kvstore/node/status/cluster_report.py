@@ -25,19 +25,19 @@ from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.cluster.topology.owners import is_spread_by_machine, owners_of
-from kvstore.node.views.census import can_be_served, connected_nodes, take_census
-from kvstore.node.views.held_slots import numbers_in
-from kvstore.node.views.placement_records import ConfigStatus, MovesReport, total_moves
-from kvstore.node.views.status_records import BackupPoint, MemberStatus, NodeStatus, name_order
+from kvstore.node.status.census import can_be_served, connected_nodes, take_census
+from kvstore.node.status.held_slots import numbers_in
+from kvstore.node.status.placement_records import ConfigStatus, MovesReport, total_moves
+from kvstore.node.status.status_records import BackupPoint, MemberStatus, NodeStatus, name_order
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.topology.document import Topology
-    from kvstore.node.views.census import Census
-    from kvstore.node.views.held_slots import MemberSets, WaitingSlots
-    from kvstore.node.views.node_report import NodeReport
+    from kvstore.node.status.census import Census
+    from kvstore.node.status.held_slots import MemberSets, WaitingSlots
+    from kvstore.node.status.node_report import NodeReport
 
 SILENT = "silent"
 """The state of a node that does not answer, although the others still believe it alive."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.node.views.cluster_report import Diagnosis
-from kvstore.node.views.diagnosis.wording import join_names
+from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.diagnosis.wording import join_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from kvstore.node.views.cluster_report import ClusterReport, NodeRow
+    from kvstore.node.status.cluster_report import ClusterReport, NodeRow
 
 
 def stray_nodes(report: ClusterReport) -> Iterator[Diagnosis]:

@@ -19,7 +19,7 @@ from kvstore.cluster.scheduling.scrub import NOBODY
 from kvstore.common.log import get_logger
 from kvstore.common.setting_values import DISK_RESERVE_BYTES_MAX
 from kvstore.common.units import counted, human_bytes
-from kvstore.node.views.status_records import FULL, SPENT
+from kvstore.node.status.status_records import FULL, SPENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.space import Disks
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.node.clock import Clock
-    from kvstore.node.views.status_records import NodeStatus
+    from kvstore.node.status.status_records import NodeStatus
     from kvstore.storage.disk_space import DiskSpace
     from kvstore.storage.engine import Engine
 

@@ -6,19 +6,19 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from kvstore.node.routing.route_table import ABSENT
-from kvstore.node.views.cluster_report import SILENT, Diagnosis
-from kvstore.node.views.diagnosis.wording import (
+from kvstore.node.status.cluster_report import SILENT, Diagnosis
+from kvstore.node.status.diagnosis.wording import (
     join_names,
     names_with_is_or_are,
     share_of_keys,
     unusable_keys,
 )
-from kvstore.node.views.status_records import name_order
+from kvstore.node.status.status_records import name_order
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from kvstore.node.views.cluster_report import ClusterReport, NodeRow, StoppedSlots
+    from kvstore.node.status.cluster_report import ClusterReport, NodeRow, StoppedSlots
 
 SEE_CERTIFICATES: Final = "the lines about certificates say what is wrong with them"
 
@@ -201,7 +201,7 @@ def returns_needed(stopped: Sequence[StoppedSlots], missing: set[str]) -> int:
     In the examples, 7 slots are on n1, n2 and n3, so they need n2 or n3 back. If n4 is missing too,
     two nodes must come back, because the first one might be n4, which does not help.
 
-    >>> from kvstore.node.views.cluster_report import StoppedSlots
+    >>> from kvstore.node.status.cluster_report import StoppedSlots
     >>> returns_needed([StoppedSlots([["n1", "n2", "n3"]], 7)], {"n2", "n3"})
     1
     >>> returns_needed([StoppedSlots([["n1", "n2", "n3"]], 7)], {"n2", "n3", "n4"})

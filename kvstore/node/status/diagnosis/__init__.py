@@ -1,6 +1,6 @@
 """What is wrong with a cluster, why, and what to do about it.
 
-Every rule is a pure function from the report (`views.cluster_report`) to the problems that it
+Every rule is a pure function from the report (`status.cluster_report`) to the problems that it
 finds. A problem names one cause once: what follows from it is its effect, and not another problem.
 So two dead nodes are one problem, although their slots have no quorum, other slots lack copies,
 and the remaining nodes have lost connections.
@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.common.units import counted
-from kvstore.node.views.diagnosis.advice import find_advice
-from kvstore.node.views.diagnosis.few_copies import one_copy, two_copies
-from kvstore.node.views.diagnosis.other_clusters import displaced_nodes, stray_nodes
-from kvstore.node.views.diagnosis.reachability import (
+from kvstore.node.status.diagnosis.advice import find_advice
+from kvstore.node.status.diagnosis.few_copies import one_copy, two_copies
+from kvstore.node.status.diagnosis.other_clusters import displaced_nodes, stray_nodes
+from kvstore.node.status.diagnosis.reachability import (
     absent_nodes,
     congested_links,
     cut_links,
     silent_nodes,
 )
-from kvstore.node.views.diagnosis.running_nodes import (
+from kvstore.node.status.diagnosis.running_nodes import (
     full_disks,
     mixed_releases,
     reported_problems,
@@ -36,7 +36,7 @@ from kvstore.node.views.diagnosis.running_nodes import (
     slow_disks,
     unready_nodes,
 )
-from kvstore.node.views.diagnosis.slots import (
+from kvstore.node.status.diagnosis.slots import (
     blocked_keys,
     damaged_slots,
     lagging_copies,
@@ -46,12 +46,12 @@ from kvstore.node.views.diagnosis.slots import (
     stopped_slots,
     under_replicated_slots,
 )
-from kvstore.node.views.diagnosis.stopping import must_stay
+from kvstore.node.status.diagnosis.stopping import must_stay
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.node.views.cluster_report import ClusterReport, Diagnosis, MachineRow
+    from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, MachineRow
 
 KINDS: Final = (
     "dead-nodes",

@@ -17,7 +17,7 @@ import msgspec
 from kvstore.common.traffic import LATENCY_BOUNDS_S
 from kvstore.common.units import counted
 from kvstore.node.routing.route_table import ABSENT
-from kvstore.node.views.events import EVENTS_MAX, Event
+from kvstore.node.status.events import EVENTS_MAX, Event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.common.traffic import Traffic
     from kvstore.node.clock import Clock
-    from kvstore.node.views.status_records import MemberStatus
+    from kvstore.node.status.status_records import MemberStatus
 
 SAMPLE_MS: Final = 5_000
 SAMPLES_MAX: Final = 720

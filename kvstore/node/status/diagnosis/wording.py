@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.node.views.cluster_report import ClusterReport
+    from kvstore.node.status.cluster_report import ClusterReport
 
 NAMES_MAX: Final = 4
 """Limit on the node names in a sentence. Longer lists are shortened."""

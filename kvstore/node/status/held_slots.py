@@ -48,7 +48,7 @@ class HeldSlots(msgspec.Struct, frozen=True):
         waiting: The slots for which the node knows no serving primary.
         damaged: The slots with a copy known to be damaged, by the name of that copy's node.
         held: All slots of which the node has a copy, as a bitmap.
-        stalled: The slots that have long been without a primary (`views.unserved`), as a bitmap.
+        stalled: The slots that have long been without a primary (`status.unserved`), as a bitmap.
         sizes: The sizes of some of the stalled slots: those being copied, and the largest.
     """
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.limits import REPLICAS_DEFAULT
-from kvstore.node.views.cluster_report import Diagnosis, nodes_by_machine
+from kvstore.node.status.cluster_report import Diagnosis, nodes_by_machine
 
 if TYPE_CHECKING:
-    from kvstore.node.views.cluster_report import ClusterReport
+    from kvstore.node.status.cluster_report import ClusterReport
 
 _MAKE_THREE: Final = (
     "check that each disk has room for its share of three copies, and run "

@@ -19,10 +19,10 @@ from kvstore.cluster.topology.owners import is_spread_by_machine, owners_of
 from kvstore.cluster.topology.system_slot import voters
 from kvstore.common.setting_values import join_address
 from kvstore.errors import Unavailable
-from kvstore.node.views.census import take_census
-from kvstore.node.views.lag import Lag
-from kvstore.node.views.move_pace import MovedSoFar, MovePace
-from kvstore.node.views.placement_records import (
+from kvstore.node.status.census import take_census
+from kvstore.node.status.lag import Lag
+from kvstore.node.status.move_pace import MovedSoFar, MovePace
+from kvstore.node.status.placement_records import (
     ConfigStatus,
     LossStatus,
     MovesStatus,
@@ -34,8 +34,8 @@ from kvstore.node.views.placement_records import (
     TopologyNode,
     TopologyStatus,
 )
-from kvstore.node.views.slot_size import mean_slot_bytes
-from kvstore.node.views.slow_nodes import slow_nodes
+from kvstore.node.status.slot_size import mean_slot_bytes
+from kvstore.node.status.slow_nodes import slow_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from kvstore.node.dependencies import Dependencies
     from kvstore.node.membership.membership import Membership
     from kvstore.node.neighbours import Neighbours
-    from kvstore.node.views.placement_records import PlannedChange
+    from kvstore.node.status.placement_records import PlannedChange
 
 MOVES_SHOWN_MAX: Final = 100
 
@@ -78,7 +78,7 @@ class SlotGroup(NamedTuple):
 class PlacementQueries:
     """Handles operators' requests on one node: topology, slot moves, quorums and plans.
 
-    The response types are in `views.placement_records`.
+    The response types are in `status.placement_records`.
 
     Args:
         me: This node's id.
