@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from scripts.common.cluster import free_ports
+from kvstore.cli.local.local_cluster import next_free_port
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,8 +56,8 @@ def check_package(package: Path) -> None:
         )
         _run(*pip, "--require-hashes", "-r", LOCK)
         _run(*pip, package)
-        port = free_ports(2)
-        ports = ("--port", str(port), "--http-port", str(port + 1))
+        port = next_free_port(17_401, set())
+        ports = ("--port", str(port), "--http-port", str(next_free_port(port, {port})))
         kvstore = f"{folder}/bin/kvstore"
         with (
             (Path(folder) / "log").open("wb") as log,

@@ -17,7 +17,7 @@ from tests.support import warm_python
 from tests.support.blocking import Blocking
 from tests.support.virtual_time import VirtualTimeLoop
 
-# Only the profile "search" of `make check-release` draws new examples. No profile has a time limit.
+# Only the profile "search" of `make check` draws new examples. No profile has a time limit.
 _ANY_SPEED = settings(
     deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False
 )

@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 
 def test_the_source_has_no_stubs() -> None:
     """Ruff refuses comments that leave work for later, but has no rule for this."""
-    folders = ("cluster", "kvstore", "scripts", "examples")
+    folders = ("cluster", "kvstore", "scripts", "examples", "tests/bench")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
     assert files
     assert [path for path in files if b"raise NotImplementedError" in path.read_bytes()] == []
@@ -32,19 +32,19 @@ def test_a_node_refuses_to_run_without_assertions() -> None:
     assert "assertions" in done.stderr
 
 
-def make_help(argument: str) -> str:
-    command = ["make", "--no-print-directory", "help", argument]
+def make_help() -> str:
+    command = ["make", "--no-print-directory", "help"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
 
 
 def test_the_commands_of_the_makefile_are_described() -> None:
     makefile = (ROOT / "Makefile").read_text()
-    described = set(re.findall(r"^([a-z-]+)[ :].*## ", makefile, re.MULTILINE)) - {"help"}
-    assert set(re.findall(r"^  make (\S+) +\S", make_help("ALL=1"), re.MULTILINE)) == described
+    described = set(re.findall(r"^([a-z-]+)[ :].*## ", makefile, re.MULTILINE))
+    assert set(re.findall(r"^  make (\S+) +\S", make_help(), re.MULTILINE)) == described
 
 
 def test_the_help_of_the_makefile_fits_on_a_screen() -> None:
-    lines = make_help("ALL=").splitlines()
+    lines = make_help().splitlines()
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
     assert {"run", "test", "lint", "bench"} <= {line.split()[1] for line in lines if " " in line}

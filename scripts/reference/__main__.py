@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from scripts.common.earlier_release import CHECKOUT
-from scripts.common.page import with_markdown
 from scripts.reference import commands, errors, interface, metrics, ring, settings
-from scripts.reference.markdown import link_manual
+from scripts.reference.markdown import link_manual, with_markdown
+from scripts.reference.source import CHECKOUT
 from scripts.reference.subjects import SUBJECTS
 
 if TYPE_CHECKING:

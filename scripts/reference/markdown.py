@@ -6,6 +6,8 @@ import re
 from textwrap import dedent
 from typing import TYPE_CHECKING, Final
 
+import click
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
@@ -52,3 +54,16 @@ def prose(text: str) -> Iterator[str]:
             yield code(dedent(block.replace("\b\n", "")))
         elif block != "::":
             yield escape(re.sub("::$", ":", block))
+
+
+def with_markdown(page: str, mark: str, text: str) -> str:
+    r"""Return the page with the text between ``<!-- mark -->`` and ``<!-- end -->``.
+
+    >>> with_markdown("a\n<!-- x -->\nold\n<!-- end -->\nb", "x", "new")
+    'a\n<!-- x -->\nnew\n<!-- end -->\nb'
+    """
+    before, begin, rest = page.partition(f"<!-- {mark} -->\n")
+    _, end, after = rest.partition("<!-- end -->")
+    if not end:
+        raise click.ClickException(f"the page has no <!-- {mark} --> with an <!-- end -->")
+    return f"{before}{begin}{text.strip()}\n{end}{after}"

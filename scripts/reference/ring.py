@@ -10,7 +10,7 @@ from kvstore.cluster.placement.assign import VIRTUAL_NODES_PER_SLOT, place
 from kvstore.cluster.placement.ring import Ring
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.topology.document import Node
-from scripts.common.page import table
+from scripts.reference.markdown import table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 import griffe
 
-from scripts.common.earlier_release import CHECKOUT
+CHECKOUT: Final = Path(__file__).parents[2]
 
 
 def find(path: str) -> Any:

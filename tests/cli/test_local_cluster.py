@@ -22,7 +22,7 @@ from kvstore.cli.local.demo import check_demo, load_cities
 from kvstore.cli.local.local_cluster import HOST, LocalCluster, LocalNode, program
 from kvstore.cli.local.up import print_welcome
 from kvstore.errors import SetupError
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -161,7 +161,7 @@ with kvstore.open(":memory:", timeout=100) as db:
 def test_a_store_survives_time_machine_2_which_moves_the_monotonic_clock_too():
     folder = Path(sys.prefix) / "time-machine-2"
     if not folder.exists():
-        pytest.skip("`make test-libraries` installs time-machine 2")
+        pytest.skip("`make check PARTS=libraries` installs time-machine 2")
     subprocess.run([sys.executable, "-c", TRAVELS, folder], check=True, timeout=WAIT_S)
 
 

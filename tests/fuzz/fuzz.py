@@ -1,4 +1,4 @@
-"""`make fuzz INPUTS=100000`: runs the parsers on valid inputs that were damaged.
+"""`make check PARTS=fuzz`: runs the parsers on valid inputs that were damaged.
 
 Each target and block of inputs has its own random generator, so a crash can be repeated with
 ``TARGET --seed SEED --block BLOCK``. Besides crashes, the fuzzer finds inputs that take seconds of

@@ -1,4 +1,4 @@
-"""`make fuzz-http`: schemathesis makes requests from the OpenAPI document, for three real nodes.
+"""Schemathesis makes requests from the OpenAPI document, for three real nodes.
 
 It fails on an error of the server, on a call that hangs, and on an answer that the document does
 not describe. Arguments are passed on to `schemathesis run`, such as ``--seed 1``.
@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.common.cluster import exit_on_signals
 from tests.support.cluster_processes import running_cluster
+from tests.support.local_clusters import exit_on_signals
 
 SETTINGS = Path(__file__).with_name("schemathesis.toml")
 

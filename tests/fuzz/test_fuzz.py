@@ -1,4 +1,4 @@
-"""A few inputs of `make fuzz` for each target, and a test for each crash that it found."""
+"""A few inputs of the fuzzer for each target, and a test for each crash that it found."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ from typing import Annotated, TypedDict
 import pytest
 
 import kvstore
-from scripts.common.earlier_release import RELEASE_0_7, unpack
 from tests.support.cluster_processes import with_long_timeout
+from tests.support.earlier_release import RELEASE_0_7, unpack
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [

@@ -81,7 +81,9 @@ def test_a_client_for_python(url, tmp_path):
     run(tmp_path, sys.executable, "program.py")
 
 
-@pytest.mark.skipif(not NODE_MODULES.exists(), reason="`make test-libraries` has them, with npm")
+@pytest.mark.skipif(
+    not NODE_MODULES.exists(), reason="`make check PARTS=libraries` has them, with npm"
+)
 @pytest.mark.parametrize(
     ("program", "generator"),
     [

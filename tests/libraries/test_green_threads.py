@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from kvstore.security.certificates import create_authority, create_node_certificate
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 
 pytestmark = pytest.mark.libraries
 

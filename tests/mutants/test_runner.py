@@ -1,4 +1,4 @@
-"""The verdicts of `make mutants`, for a project of one function."""
+"""The verdicts of `make check PARTS=mutants`, for a project of one function."""
 
 import shutil
 

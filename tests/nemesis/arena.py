@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import kvstore
 from kvstore.cli.local.local_cluster import HOST, LocalNode
 from kvstore.node.indexer import PAGES_TO_START
-from scripts.common import network_namespaces, secure_cluster
-from scripts.common.cluster import new_cluster
-from scripts.common.load_balancer import load_balancer
-from scripts.common.network_namespaces import Namespaces
 from tests.nemesis.altered_node import NOTHING, set_offset
 from tests.nemesis.damage import DamageReports
 from tests.nemesis.proxies import Proxies
+from tests.support import network_namespaces, secure_cluster
+from tests.support.load_balancer import load_balancer
+from tests.support.local_clusters import new_cluster
+from tests.support.network_namespaces import Namespaces
 
 if TYPE_CHECKING:
     from pathlib import Path

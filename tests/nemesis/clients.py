@@ -1,4 +1,4 @@
-"""The clients of `make nemesis`: the simulated clients' operations on a real cluster.
+"""The clients of `make check PARTS=nemesis`: the simulated clients' operations on a real cluster.
 
 There are three kinds of clients: asyncio, blocking and plain HTTP. A *cell* is a few keys and one
 client of each kind that works on them. A cell has so few operations at a time that the checker can

@@ -69,7 +69,7 @@ class Proxies:
         }
         file.write_text(json.dumps(handle))
 
-    # -- faults, as those of `scripts.common.network_namespaces.Namespaces` ---------------------
+    # -- faults, as those of `tests.support.network_namespaces.Namespaces` ---------------------
 
     def cut(self, number: int) -> None:
         """Stop all data between this node and the others."""

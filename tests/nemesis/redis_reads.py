@@ -1,4 +1,4 @@
-"""A part of `make nemesis`: Redis reads of several records, beside transfers and slow disks.
+"""A part of the nemesis: Redis reads of several records, beside transfers and slow disks.
 
 One transaction moves a coin between two strings, and between two fields of a hash that has several
 pages. Every kind of read must find exactly one coin. A fault lasts until enough transfers and reads
@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from redis.asyncio import Redis
 
-from scripts.common.cluster import exit_on_signals, running
 from tests.nemesis import slow_disk_node
 from tests.nemesis.console import say
 from tests.nemesis.slow_disk_node import Delays
 from tests.support.cluster_processes import make_cluster
+from tests.support.local_clusters import exit_on_signals, running
 from tests.support.redis_processes import gateway
 from tests.support.waiting import WAIT_S
 

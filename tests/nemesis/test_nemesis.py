@@ -1,4 +1,4 @@
-"""Parts of `make nemesis`; `tests/process/failures/test_nemesis_clients.py` runs its clients."""
+"""Parts of the nemesis; `tests/process/failures/test_nemesis_clients.py` runs its clients."""
 
 from __future__ import annotations
 

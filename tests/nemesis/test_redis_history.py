@@ -13,9 +13,9 @@ import pytest
 from redis.asyncio import Redis
 
 from kvstore.redis.execution import committer
-from scripts.common.cluster import running
 from tests.nemesis.redis_history import Commands, Customer, Exchange, faults_in, work_on_cell
 from tests.support.cluster_processes import kill, leads, make_cluster, sees_all_alive
+from tests.support.local_clusters import running
 from tests.support.redis_harness import running_gateways
 from tests.support.redis_processes import gateway
 from tests.support.waiting import WAIT_S, until, wait_for

@@ -9,8 +9,8 @@ import pytest
 from kvstore.cli.local.local_cluster import HOST
 from kvstore.security.certificates import create_certificate, create_node_certificate
 from kvstore.security.identity import ADMIN_NAME
-from scripts.common.cluster import running
 from tests.support.cluster_processes import command_here, make_cluster
+from tests.support.local_clusters import running
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")

@@ -37,7 +37,7 @@ from kvstore.security.guard import Refusal
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import client_context
 from kvstore.security.tokens import revoke_token
-from scripts.common.browser import CHROMIUM, FLAGS
+from tests.support.browser import CHROMIUM, FLAGS
 from tests.support.certificates import WAIT_MS, administration, client, make_token
 from tests.support.cluster_harness import running_cluster
 from tests.support.paths import ROOT

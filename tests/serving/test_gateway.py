@@ -32,8 +32,8 @@ from kvstore.serving.gateway.replies import Attempt, ReplicaFailed, TimeLimits
 from kvstore.serving.gateway.usage import Usage
 from kvstore.serving.problems import Problem
 from kvstore.serving.records import Limits, ReplicaRecord, limits_key, replica_key
-from scripts.common.cluster import free_ports
 from tests.support.cluster_harness import running_cluster
+from tests.support.local_clusters import free_ports
 from tests.support.paths import PROGRAMS
 from tests.support.waiting import WAIT_S, until
 

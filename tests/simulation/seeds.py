@@ -6,7 +6,7 @@ import pytest
 def chunks(count, *, size, quick):
     """Return ranges of `size` seeds for `parametrize`.
 
-    Only `make test-all` runs the seeds from `quick` on. CI has time for the first quarter of all.
+    Only `make test-long` runs the seeds from `quick` on. CI has time for the first quarter of all.
     """
     later = [pytest.mark.long, pytest.mark.longest]
     return [

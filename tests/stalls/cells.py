@@ -20,11 +20,11 @@ from typing import NamedTuple
 import redis
 
 import kvstore
-from scripts.common.cluster import free_ports
 from tests.stalls.network import Machine
 from tests.stalls.processes import start_command, start_service
 from tests.stalls.site import PLAIN, Cluster
 from tests.stalls.verdicts import INJECTED, PAUSE_S_MAX, Event, Kind
+from tests.support.local_clusters import free_ports
 
 IDLE_S = 8.0
 """An idle cell gets its next work this long after the fault."""

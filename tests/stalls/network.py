@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from enum import Enum, IntFlag
 from pathlib import Path
 
-from scripts.common import network_namespaces
+from tests.support import network_namespaces
 
 SLOW_BYTES_PER_S = 200_000
 BREAKS_AFTER_BYTES = 300_000

@@ -1,4 +1,4 @@
-"""Stalls of release 0.8, to plant again. Each must fail its cell: `make stalls ARGS=--plants`."""
+"""Stalls of release 0.8, to plant again. Each must fail its cell: `stalls --plants`."""
 
 from __future__ import annotations
 

@@ -13,10 +13,10 @@ import pytest
 import kvstore
 from kvstore.client.lowlevel import run_flow
 from kvstore.security.certificates import create_authority, create_node_certificate
-from scripts.common import secure_cluster
-from scripts.common.cluster import exit_on_signals
 from tests.stalls.network import Machine
 from tests.stalls.processes import start, start_command, start_service
+from tests.support import secure_cluster
+from tests.support.local_clusters import exit_on_signals
 from tests.support.s3_server import BUCKET, S3Server, use_endpoint
 from tests.support.waiting import WAIT_S, wait_for
 

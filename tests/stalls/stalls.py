@@ -1,4 +1,4 @@
-"""`make stalls`: check that work goes on, or says why not, when a peer fails for good.
+"""`make check PARTS=stalls`: check that work goes on, or says why not, when a peer fails for good.
 
 The rows of the table are things that users keep running (`rows/`), and its columns are faults
 (`faults`). Each row runs twice: *busy* when the fault comes, and *idle* until some time after it.
@@ -15,7 +15,7 @@ import time
 
 import click
 
-from scripts.common.page import page_option, publish, table
+from tests.bench.common.page import page_option, publish, table
 from tests.stalls import network
 from tests.stalls.column import run_column
 from tests.stalls.faults import FAULTS

@@ -1,4 +1,4 @@
-"""The rules by which `make stalls` judges a cell. The fault lasts from second 0 to second 60."""
+"""The rules by which `stalls` judges a cell. The fault lasts from second 0 to second 60."""
 
 from types import SimpleNamespace
 

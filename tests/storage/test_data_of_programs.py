@@ -21,11 +21,11 @@ from kvstore.redis.storage import notifications
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import ABOVE_ALL
 from kvstore.storage.opening import read_store
-from scripts.common.cluster import running
 from tests.storage.stores.programs import ITEMS, WEIGHTS, YEAR_2100_S, Name, cached_functions
 from tests.storage.test_formats import STORES
 from tests.support.archives import AS_DATA
 from tests.support.cluster_processes import make_cluster
+from tests.support.local_clusters import running
 from tests.support.model_files import content
 from tests.support.waiting import WAIT_S
 

@@ -15,7 +15,7 @@ from collections import deque
 from contextlib import ExitStack, contextmanager, suppress
 from random import Random
 
-from scripts.common.network_namespaces import BRIDGE, bridge_port
+from tests.support.network_namespaces import BRIDGE, bridge_port
 
 TUNSETIFF, TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
 QUEUE_S_MAX = 0.3

@@ -10,7 +10,7 @@ import sys
 import urllib.request
 from pathlib import Path
 
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 from tests.support.paths import ROOT
 
 SCRIPT = ROOT / "scripts" / "bootstrap_cluster.sh"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from kvstore.cli.main import main
-from scripts.common.cluster import new_cluster, running
+from tests.support.local_clusters import new_cluster, running
 from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import ABOVE_ALL, INDEX_ROWS, PREFIX_BYTES, prefix_end
 from kvstore.storage.opening import read_store
 from kvstore.storage.ordered_index import _record_keys
-from scripts.common.cluster import running
 from tests.support.cluster_processes import make_cluster
 from tests.support.disks import table_files
+from tests.support.local_clusters import running
 from tests.support.waiting import wait_for
 
 PAGE = 20

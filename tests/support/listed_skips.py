@@ -3,7 +3,7 @@
 import pytest
 
 LISTED = {
-    "`make test-redis-jobs` runs this",
+    "`make check PARTS=redis-jobs` runs this",
 }
 
 

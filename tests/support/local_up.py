@@ -13,7 +13,7 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,7 +9,7 @@ import urllib.error
 import urllib.request
 from contextlib import contextmanager
 
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 
 OFTEN = "global: {scrape_interval: 1s, evaluation_interval: 1s}\n"
 UNKNOWN = {"unknown": set()}

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from kvstore.errors import SetupError
-from scripts.common import earlier_release
+from tests.support import earlier_release
 
 _sources = {}
 

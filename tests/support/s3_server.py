@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.security.certificates import create_authority, create_node_certificate
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 from tests.support.waiting import wait_for
 
 KEY_ID = "GK" + "d0" * 12  # dummies, in the form that Garage requires

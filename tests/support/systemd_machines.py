@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.common import network_namespaces
+from tests.support import network_namespaces
 from tests.support.waiting import wait_for
 
 BOOT = """

@@ -1,4 +1,4 @@
-"""Follow the manual on virtual machines: ``make test-vms``.
+"""Follow the manual on virtual machines: ``make check PARTS=vms``.
 
 `disk` builds the guests' disk. Each of the `parts` then gets a `lab`, and runs its `steps` there.
 """
@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from scripts.common.cluster import exit_on_signals
+from tests.support.local_clusters import exit_on_signals
 from tests.vms import disk
 from tests.vms.lab import GUESTS_MAX, LABS, Lab
 from tests.vms.parts import PARTS

@@ -29,8 +29,8 @@ import click
 
 import kvstore
 from scripts.bootstrap.packages import LOCK, Kind, Packages
-from scripts.common import network_namespaces
-from scripts.common.earlier_release import LAST_RELEASE, unpack
+from tests.support import network_namespaces
+from tests.support.earlier_release import LAST_RELEASE, unpack
 from tests.support.paths import ROOT
 from tests.vms.lab import BUILT, HOST_ADDRESS, HOSTS, source_files
 

@@ -1,4 +1,4 @@
-"""What can be tested of ``make test-vms`` without a guest."""
+"""What can be tested of ``make check PARTS=vms`` without a guest."""
 
 import importlib
 

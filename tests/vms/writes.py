@@ -1,6 +1,6 @@
 """A client that writes during a step, and the check that no acknowledged write is lost.
 
-Unlike `scripts.faults.load`, it is light enough for emulated nodes. Each acknowledged key is
+Unlike `tests.bench.faults.load`, it is light enough for emulated nodes. Each acknowledged key is
 appended to a file, the ledger. So each step also checks the writes of all earlier steps, even those
 of an earlier command.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, Self
 
 import kvstore
-from scripts.faults.read_back import wrong_keys
+from tests.bench.faults.read_back import wrong_keys
 from tests.support.waiting import wait_for
 from tests.vms.lab import TIMEOUT_S
 from tests.vms.terminal import WAIT_S

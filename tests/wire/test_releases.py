@@ -8,7 +8,8 @@ from msgspec.structs import replace
 import kvstore
 from kvstore.wire.protocol import PROTOCOL_VERSION, Hello, Release, Welcome
 from kvstore.wire.releases import THIS_RELEASE, release_conflict
-from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE
+from tests.support.earlier_release import LAST_RELEASE
+from tests.support.paths import ROOT
 
 RELEASE_0_13 = Release((0, 13), oldest_peer=(0, 12))
 RELEASE_0_14 = Release((0, 14), oldest_peer=(0, 13))
@@ -69,7 +70,7 @@ def test_the_older_side_is_told_to_upgrade(caller, node, conflict):
 
 def test_this_release_works_with_exactly_the_last_one():
     show = ["git", "show", f"{LAST_RELEASE}:kvstore/__init__.py"]
-    package = subprocess.run(show, cwd=CHECKOUT, capture_output=True, text=True, check=False)
+    package = subprocess.run(show, cwd=ROOT, capture_output=True, text=True, check=False)
     if package.returncode:
         pytest.skip(f"the history of this checkout lacks release {LAST_RELEASE}")
     major, minor = THIS_RELEASE.oldest_peer

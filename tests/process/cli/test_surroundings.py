@@ -16,7 +16,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import KVError
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 from tests.support.local_up import up
 from tests.support.waiting import wait_for
 

@@ -14,8 +14,8 @@ import pytest
 import kvstore
 from kvstore.cli.local.dashboard import KEYS_HELP
 from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
-from scripts.common.cluster import free_ports
 from tests.support.cluster_processes import command, command_here, make_cluster
+from tests.support.local_clusters import free_ports
 from tests.support.local_up import up
 from tests.support.waiting import wait_for
 

@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 import kvstore
-from scripts.common.cluster import running
 from tests.support.cluster_processes import kill, make_cluster
+from tests.support.local_clusters import running
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.long

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from scripts.common import network_namespaces
-from scripts.common.network_namespaces import Namespaces
+from tests.support import network_namespaces
+from tests.support.network_namespaces import Namespaces
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 

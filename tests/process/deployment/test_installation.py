@@ -12,8 +12,8 @@ from zipfile import ZipFile
 import aiohttp
 import pytest
 
-from scripts.common.cluster import free_ports
 from tests.support.archives import AS_DATA
+from tests.support.local_clusters import free_ports
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long

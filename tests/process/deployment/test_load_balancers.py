@@ -19,11 +19,11 @@ import psutil
 import pytest
 
 from kvstore.security.tls import client_context
-from scripts.common import secure_cluster
-from scripts.common.load_balancer import FILES, are_installed, load_balancer
-from scripts.common.processes import pid_of
-from scripts.overload.cpu_limit import CpuLimit
+from tests.bench.overload.cpu_limit import CpuLimit
+from tests.support import secure_cluster
 from tests.support.cluster_processes import can_stop, command_here, kill, make_cluster
+from tests.support.load_balancer import FILES, are_installed, load_balancer
+from tests.support.processes import pid_of
 from tests.support.waiting import WAIT_S, wait_for
 
 HOST = "127.0.0.1"

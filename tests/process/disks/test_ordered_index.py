@@ -9,7 +9,6 @@ import pytest
 
 import kvstore
 from kvstore.storage.rocksdb import RocksEngine
-from scripts.common.cluster import running
 from tests.support.cluster_processes import can_stop, command_here, held, make_cluster
 from tests.support.disks import corrupt_a_record, flip_in_table_of
 from tests.support.indexed_stores import (
@@ -21,6 +20,7 @@ from tests.support.indexed_stores import (
     rows_and_records,
     wait_for_state,
 )
+from tests.support.local_clusters import running
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = pytest.mark.long

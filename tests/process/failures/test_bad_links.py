@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 import kvstore
-from scripts.common.cluster import running
-from scripts.common.network_namespaces import Namespaces, available
 from tests.support.bad_link import bad_link
 from tests.support.cluster_processes import SMALL, command_here, kill, make_cluster, states_seen_by
+from tests.support.local_clusters import running
+from tests.support.network_namespaces import Namespaces, available
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [

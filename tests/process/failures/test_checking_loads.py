@@ -9,9 +9,9 @@ import pytest
 import kvstore
 from kvstore.cli.local import steady_load
 from kvstore.cli.local.steady_load import SteadyLoad
-from scripts.faults.failover import checked_report
-from scripts.faults.load import Load
-from scripts.faults.scenarios import Rows
+from tests.bench.faults.failover import checked_report
+from tests.bench.faults.load import Load
+from tests.bench.faults.scenarios import Rows
 from tests.nemesis import busy_tag
 from tests.support.counter_watches import Counts
 from tests.support.counters import Counters

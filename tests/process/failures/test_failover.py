@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 import kvstore
-from scripts.faults.recovery import VALUE_BYTES, sent_bytes
-from scripts.faults.scenarios import wait_back
+from tests.bench.faults.recovery import VALUE_BYTES, sent_bytes
+from tests.bench.faults.scenarios import wait_back
 from tests.support.cluster_processes import kill, leads
 from tests.support.counter_watches import watched
 from tests.support.counters import Counters

@@ -11,8 +11,8 @@ import kvstore
 from kvstore.cli.local.local_cluster import LocalNode
 from kvstore.cli.output import ExitStatus
 from kvstore.system.signals import FREEZE, THAW
-from scripts.common.cluster import free_ports
 from tests.support.cluster_processes import command, command_here, kill, running_cluster
+from tests.support.local_clusters import free_ports
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = pytest.mark.long

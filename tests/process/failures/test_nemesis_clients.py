@@ -1,4 +1,4 @@
-"""The clients of `make nemesis` on a healthy cluster: all operations, no violation."""
+"""The clients of `make check PARTS=nemesis` on a healthy cluster: all operations, no violation."""
 
 from __future__ import annotations
 

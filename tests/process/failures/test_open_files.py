@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from scripts.common.cluster import running
 from tests.support.cluster_processes import make_cluster
+from tests.support.local_clusters import running
 from tests.support.redis_processes import gateway
 from tests.support.waiting import WAIT_S
 

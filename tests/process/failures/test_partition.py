@@ -15,12 +15,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import pytest
 
-from scripts.common import network_namespaces
-from scripts.common.cluster import running
-from scripts.common.network_namespaces import Namespaces
-from scripts.faults.scenarios import wait_back
+from tests.bench.faults.scenarios import wait_back
 from tests.nemesis.altered_node import NOTHING, set_offset
 from tests.nemesis.proxies import Proxies
+from tests.support import network_namespaces
 from tests.support.cluster_processes import (
     SMALL,
     leads,
@@ -29,6 +27,8 @@ from tests.support.cluster_processes import (
     states_seen_by,
 )
 from tests.support.counters import Counters
+from tests.support.local_clusters import running
+from tests.support.network_namespaces import Namespaces
 from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:

@@ -6,8 +6,9 @@ from urllib.error import HTTPError
 
 import pytest
 
-from scripts.common.cluster import running
-from scripts.common.network_namespaces import (
+from tests.support.cluster_processes import SMALL, command_here, kill, make_cluster, put
+from tests.support.local_clusters import running
+from tests.support.network_namespaces import (
     BRIDGE,
     NODE_DEVICE,
     SUBNET,
@@ -15,7 +16,6 @@ from scripts.common.network_namespaces import (
     available,
     bridge_port,
 )
-from tests.support.cluster_processes import SMALL, command_here, kill, make_cluster, put
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not available(), reason="needs namespaces")]

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from scripts.common.cluster import new_cluster
 from tests.support.cluster_processes import command_here, kill, running_cluster
 from tests.support.doc_blocks import BLOCK, run, run_page, with_ports_of
+from tests.support.local_clusters import new_cluster
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, wait_for
 

@@ -15,10 +15,10 @@ import pytest
 
 import kvstore
 from kvstore import recipes
-from scripts.common import secure_cluster
-from scripts.common.cluster import stop
+from tests.support import secure_cluster
 from tests.support.cluster_processes import make_cluster
 from tests.support.doc_blocks import BLOCK, run
+from tests.support.local_clusters import stop
 from tests.support.paths import ROOT
 from tests.support.tables import New, assert_indexes_match, new_code, old_code
 from tests.support.waiting import WAIT_S, wait_for

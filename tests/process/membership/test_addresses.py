@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.common import network_namespaces
+from tests.support import network_namespaces
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long

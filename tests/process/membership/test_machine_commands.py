@@ -13,8 +13,8 @@ import pytest
 
 import kvstore
 from kvstore.cli.local.local_cluster import LocalNode
-from scripts.common.cluster import free_ports
 from tests.support.cluster_processes import command_here
+from tests.support.local_clusters import free_ports
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [

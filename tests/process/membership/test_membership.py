@@ -12,7 +12,6 @@ import pytest
 import kvstore
 from kvstore.cli import membership
 from kvstore.cli.local.local_cluster import LocalCluster
-from scripts.common.cluster import running
 from tests.support.cluster_processes import (
     SMALL,
     can_stop,
@@ -23,6 +22,7 @@ from tests.support.cluster_processes import (
 )
 from tests.support.cluster_processes import command_here as command
 from tests.support.counters import Counters
+from tests.support.local_clusters import running
 from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from scripts.common.cluster import free_ports
 from tests.support.cluster_processes import command_here
+from tests.support.local_clusters import free_ports
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 

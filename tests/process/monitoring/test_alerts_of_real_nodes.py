@@ -22,10 +22,10 @@ from kvstore.security.expiry import DAY_S
 from kvstore.security.tokens import create_token
 from scripts.bootstrap.monitoring import RULES, write_configuration, write_token
 from scripts.bootstrap.options import Node
-from scripts.common import network_namespaces
-from scripts.faults.load import Load
-from scripts.faults.scenarios import wait_back
-from scripts.faults.site import Site
+from tests.bench.faults.load import Load
+from tests.bench.faults.scenarios import wait_back
+from tests.bench.faults.site import Site
+from tests.support import network_namespaces
 from tests.support.certificates import WAIT_MS, administration, set_authority_days
 from tests.support.cluster_processes import kill
 from tests.support.disks import corrupt_a_record

@@ -21,7 +21,7 @@ from kvstore.client.core import Unsettled
 from kvstore.cluster.operations import Code, Failed
 from kvstore.http.problems import failure
 from kvstore.node.status.history import START_GRACE_MS
-from scripts.common.browser import CHROMIUM, running_browser
+from tests.support.browser import CHROMIUM, running_browser
 from tests.support.local_up import up
 from tests.support.waiting import wait_for
 

@@ -1,4 +1,4 @@
-"""RQ, Celery and BullMQ do each of thousands of jobs once: ``make test-redis-jobs``.
+"""RQ, Celery and BullMQ do each of thousands of jobs once: ``make check PARTS=redis-jobs``.
 
 Two gateways have a worker each. In the middle, one after the other, the worker is stopped, its
 gateway is killed, and both start again. The new gateway knows none of the queue's pages.
@@ -24,7 +24,7 @@ JOBS = int(os.environ.get("REDIS_JOBS", "0"))
 pytestmark = [
     pytest.mark.libraries,
     pytest.mark.timeout(400 + JOBS),
-    pytest.mark.skipif(not JOBS, reason="`make test-redis-jobs` runs this"),
+    pytest.mark.skipif(not JOBS, reason="`make check PARTS=redis-jobs` runs this"),
 ]
 
 PROGRAMS = Path(__file__).with_name("queues")

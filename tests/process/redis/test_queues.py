@@ -20,14 +20,16 @@ from tests.support.cluster_processes import kill
 from tests.support.waiting import WAIT_S, wait_for
 
 QUEUES = Path(sys.prefix) / "queues"
-"""Where `make test-libraries` installs them."""
+"""Where `make check PARTS=libraries` installs them."""
 
 PROGRAMS = Path(__file__).with_name("queues")
 
 pytestmark = [
     pytest.mark.libraries,
     pytest.mark.timeout(400),
-    pytest.mark.skipif(not (QUEUES / "python").exists(), reason="`make test-libraries` has them"),
+    pytest.mark.skipif(
+        not (QUEUES / "python").exists(), reason="`make check PARTS=libraries` has them"
+    ),
 ]
 
 

@@ -3,10 +3,10 @@
 import pytest
 
 import kvstore
-from scripts.common.cluster import running
-from scripts.common.earlier_release import LAST_RELEASE
 from tests.process.releases.test_upgrade import prefix_for, restart
 from tests.support.cluster_processes import command_here, make_cluster
+from tests.support.earlier_release import LAST_RELEASE
+from tests.support.local_clusters import running
 from tests.support.waiting import WAIT_S, wait_for
 
 

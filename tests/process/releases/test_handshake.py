@@ -7,9 +7,9 @@ import pytest
 
 import kvstore
 from kvstore.errors import Unavailable
-from scripts.common.cluster import running
-from scripts.common.earlier_release import LAST_RELEASE, RELEASE_0_5, RELEASE_0_10, running_from
 from tests.support.cluster_processes import make_cluster
+from tests.support.earlier_release import LAST_RELEASE, RELEASE_0_5, RELEASE_0_10, running_from
+from tests.support.local_clusters import running
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S, wait_for
 

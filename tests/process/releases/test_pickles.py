@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from scripts.common.earlier_release import LAST_RELEASE, running_from
 from tests.support.cluster_processes import running_cluster, with_long_timeout
+from tests.support.earlier_release import LAST_RELEASE, running_from
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S
 

@@ -6,9 +6,9 @@ from urllib.request import urlopen
 import pytest
 
 import kvstore
-from scripts.common.cluster import running
-from scripts.common.earlier_release import LAST_RELEASE, running_from
 from tests.support.cluster_processes import make_cluster
+from tests.support.earlier_release import LAST_RELEASE, running_from
+from tests.support.local_clusters import running
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S, wait_for
 

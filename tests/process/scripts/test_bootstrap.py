@@ -23,8 +23,8 @@ from scripts.bootstrap.install_node import environment_file, read_environment, w
 from scripts.bootstrap.options import UsageError, node_at, parse
 from scripts.bootstrap.process_counts import check_ports_apart, founding_slot_count
 from scripts.bootstrap.remembered import recall, remember
-from scripts.common.cluster import free_ports
 from tests.support.bootstrap import KVSTORE, SCRIPT, SMALL, Bootstrap, members, zones
+from tests.support.local_clusters import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from scripts.common import network_namespaces
-from scripts.common.network_namespaces import Namespaces
+from tests.support import network_namespaces
+from tests.support.network_namespaces import Namespaces
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 

@@ -14,8 +14,8 @@ from kvstore.storage.datadir import DataDir
 from scripts.bootstrap.lost_data import SET_ASIDE
 from scripts.bootstrap.options import node_at, parse
 from scripts.bootstrap.process_counts import absent
-from scripts.common.cluster import free_ports
 from tests.support.bootstrap import KVSTORE, SMALL, Bootstrap, members
+from tests.support.local_clusters import free_ports
 
 
 @pytest.fixture

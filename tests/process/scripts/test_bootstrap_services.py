@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from scripts.common.network_namespaces import NODE_DEVICE
 from tests.support import systemd_machines
+from tests.support.network_namespaces import NODE_DEVICE
 from tests.support.paths import ROOT
 from tests.support.s3_server import SECRET, S3Server, use_endpoint
 from tests.support.systemd_machines import SystemdMachines

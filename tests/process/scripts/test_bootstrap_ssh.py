@@ -14,8 +14,8 @@ from contextlib import suppress
 
 import pytest
 
-from scripts.common.cluster import free_ports
 from tests.support.bootstrap import SMALL, Bootstrap, members
+from tests.support.local_clusters import free_ports
 from tests.support.waiting import wait_for
 
 SSHD = shutil.which("sshd", path=f"{os.defpath}:/usr/sbin")

@@ -1,4 +1,4 @@
-"""The routines of `make routines`, on a small cluster."""
+"""The routines of `make check PARTS=routines`, on a small cluster."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvstore.errors import BadRequest, Unavailable
-from scripts.common import network_namespaces
-from scripts.faults.load import FailedCall
-from scripts.faults.routines import Period, run, unannounced
+from tests.bench.faults.load import FailedCall
+from tests.bench.faults.routines import Period, run, unannounced
+from tests.support import network_namespaces
 
 if TYPE_CHECKING:
     from pathlib import Path

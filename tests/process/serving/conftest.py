@@ -29,7 +29,7 @@ def db(url):
 
 @pytest.fixture
 def browser():
-    from scripts.common.browser import CHROMIUM, running_browser
+    from tests.support.browser import CHROMIUM, running_browser
 
     if CHROMIUM is None:
         pytest.skip("there is no chromium on PATH")

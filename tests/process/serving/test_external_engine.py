@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 from kvstore.serving.rollout import replicas_of
-from scripts.common.cluster import free_ports
 from tests.support.cluster_processes import command_here
+from tests.support.local_clusters import free_ports
 from tests.support.model_services import ENGINE, services
 from tests.support.waiting import WAIT_S, wait_for
 

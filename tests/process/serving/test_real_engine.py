@@ -1,4 +1,4 @@
-"""llama.cpp with real models, asked by unchanged client libraries: ``make test-engine``.
+"""llama.cpp with real models, asked by unchanged client libraries: ``make check PARTS=engine``.
 
 That command installs the libraries and converts the models. Other runs do not have them, so they
 are imported where they are used.

@@ -335,7 +335,7 @@ def router_waits_for_the_dead(patch: pytest.MonkeyPatch) -> None:
 def router_forwards_to_the_dead(patch: pytest.MonkeyPatch) -> None:
     """R10: an operation goes to a node that was declared dead in the same tick.
 
-    Random faults rarely meet that tick, so `test_partitions` looks for this bug, not `make plants`.
+    Random faults rarely meet that tick, so `test_partitions` looks for this bug, not the search.
     """
     patch.setattr(Router, "_withdraw_outgoing_to", lambda router, node: [])
 

@@ -19,7 +19,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 class Search(Enum):
-    """The random runs in which `make plants` looks for a bug."""
+    """The random runs in which `make check PARTS=plants` looks for a bug."""
 
     GENERAL = auto()
     """Walks and whole clusters in turn."""
@@ -28,7 +28,7 @@ class Search(Enum):
     LIVENESS = auto()
     """Clusters with a liveness phase."""
     TRANSACTIONS = auto()
-    """Clusters with transactions across slots. `make plants` runs these only for a named bug."""
+    """Clusters with transactions across slots. The search runs these only for a named bug."""
     PHANTOMS = auto()
     """Clusters with transactions and the workloads of `phantoms` (rules 33 and 34)."""
     LADDERS = auto()

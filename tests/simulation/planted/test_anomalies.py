@@ -1,7 +1,7 @@
 """Each checker of a simulated cluster finds the anomaly that it is meant to find.
 
 The anomalies are planted between a correct cluster and the checkers, so one short run is enough.
-`make plants` searches for bugs in the protocol instead.
+`make check PARTS=plants` searches for bugs in the protocol instead.
 """
 
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""A bank, with or without a tag, which checks transactions in the simulation and in `make nemesis`.
+"""A bank, with or without a tag, which checks transactions in the simulation and in the nemesis.
 
 Each customer has two accounts, and may overdraw one as far as the other covers it. An empty account
 is an absent key. Every run of a function checks what it sees, also one that is not committed:

@@ -1,4 +1,4 @@
-"""A workload for the stamps of `tx.scan` (rules 47 and 48), in the simulation and `make nemesis`.
+"""A workload for the stamps of `tx.scan` (rules 47 and 48), in the simulation and the nemesis.
 
 A writer stores the *rungs* of a new ladder one after the other, and the *top* with or after the
 last one. Meanwhile, read-only transactions look at the ladder. Each run must find no gap between

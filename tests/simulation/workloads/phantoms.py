@@ -1,4 +1,4 @@
-"""Workloads for `tx.scan`, `tx.incr` and ordered scans, in the simulation and in `make nemesis`.
+"""Workloads for `tx.scan`, `tx.incr` and ordered scans, in the simulation and in the nemesis.
 
 Each inserted key is used only once, so no version check hides a phantom, and no later write hides a
 lost one. Every run of a function checks what it sees, also a run that does not commit.

@@ -13,9 +13,10 @@ import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.common.cluster import free_ports, running
-from scripts.common.earlier_release import CHECKOUT, RELEASES, running_from, source_of
 from tests.support.cluster_processes import make_cluster, plain_environment
+from tests.support.earlier_release import RELEASES, running_from, source_of
+from tests.support.local_clusters import free_ports, running
+from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
 # The program ends like a worker that dies: it gives nothing back.
@@ -36,8 +37,8 @@ def is_listening(port):
 def fill(number, folder):
     """Run the programs of a release on a new node, and return its data directory."""
     index = int(number.removeprefix("0.")) - 1
-    source = CHECKOUT if index == len(RELEASES) else source_of(RELEASES[index], folder / "source")
-    old = running_from(source, CHECKOUT)
+    source = ROOT if index == len(RELEASES) else source_of(RELEASES[index], folder / "source")
+    old = running_from(source, ROOT)
     options = ["--slot-count", "16", *NODE_OPTIONS.get(number, [])]
     cluster = make_cluster(folder / "cluster", 1, options)
     (node,) = cluster.nodes

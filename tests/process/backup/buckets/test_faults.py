@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 import kvstore
-from scripts.common.cluster import free_ports
+from tests.support.local_clusters import free_ports
 from tests.support.s3_proxy import Response, s3_error
 from tests.support.s3_server import (
     KEY_ID,

@@ -23,8 +23,8 @@ from kvstore.client.lowlevel import run_flow
 from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.errors import KVError
-from scripts.common.cluster import running
 from tests.support.cluster_processes import command_here, kill, make_cluster, running_cluster
+from tests.support.local_clusters import running
 from tests.support.owners import end_owner, kill_owner
 from tests.support.pages import Terminal, commands
 from tests.support.paths import ROOT

@@ -1,1 +1,0 @@
-"""Tools that all benchmarks share: temporary clusters, load loops, figures, machine speed."""
