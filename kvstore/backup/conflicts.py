@@ -22,7 +22,6 @@ from kvstore.backup.formats.slots import end_of
 from kvstore.backup.formats.values import value_file_name
 from kvstore.backup.protection import JOB, QUEUES, permanent_keys, read_records
 from kvstore.backup.redis_keys import (
-    REDIS,
     Layout,
     database_of,
     is_part_of_collection,
@@ -34,8 +33,8 @@ from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.operations import Code, Failed, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record, expires_at_ms, is_expired, is_manifest
+from kvstore.common.redis_keys import DATABASES_MAX, HEAD, REDIS, heads_prefix, prefix_of
 from kvstore.errors import CorruptValue
-from kvstore.redis.storage.records import DATABASES_MAX, HEAD, heads_prefix, prefix_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -19,11 +19,12 @@ from kvstore.backup.choice import Mode
 from kvstore.backup.fences import FENCES, is_counter, lock_key_of
 from kvstore.backup.folders.cluster import ClusterFolder
 from kvstore.backup.formats.slots import end_of
-from kvstore.backup.redis_keys import REDIS, is_part_of_collection
+from kvstore.backup.redis_keys import is_part_of_collection
 from kvstore.client.lowlevel import cluster_id_of, refuse, run_flow, shown
 from kvstore.cluster.operations import Absent, Code, Failed, Found, Get
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import expires_at_ms
+from kvstore.common.redis_keys import REDIS
 from kvstore.errors import CorruptValue
 
 if TYPE_CHECKING:

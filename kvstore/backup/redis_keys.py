@@ -1,4 +1,4 @@
-"""What a restore must know about the records of Redis databases (`redis.storage.records`).
+"""What a restore must know about the records of Redis databases (`common.redis_keys`).
 
 A large collection has a head under its name, and pages under an id. ``RENAME`` moves the head and
 keeps the pages. If a restore brought back the old name, two keys would share these pages, and a
@@ -13,18 +13,20 @@ since, the draft must not return: a gateway would remove the pages that it names
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import DecodeError, msgpack
 
 from kvstore.cluster.records import decode_record, is_manifest
-from kvstore.redis.storage.records import (
+from kvstore.common.redis_keys import (
+    DATABASE_PREFIX,
     DRAFT,
     HEAD,
     LAYOUT,
     OWNER,
     PAGE,
+    RECORD_KEY,
+    SHOWS_LAYOUT,
     SINGLE,
     SPREAD,
     Collection,
@@ -34,16 +36,6 @@ from kvstore.redis.storage.records import (
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-
-REDIS: Final = b"{redis:"
-
-_DATABASE: Final = re.compile(rb"\{redis:\d+[:}]")
-_KEY: Final = re.compile(rb"(\{redis:[^}]*\})(.)(.*)", re.DOTALL)
-"""The groups are the tag of the partition, the kind of record, and its name."""
-_SHOWS_LAYOUT: Final = re.compile(
-    rb"\{redis:(\d+)(:[0-9a-f]{4})?\}(?:%b|%b(%b|%b)\Z)" % (HEAD, LAYOUT, SINGLE, SPREAD)
-)
-"""The key of a head or a layout record. The groups are the database, partition and layout."""
 
 
 class Layout(NamedTuple):
@@ -81,7 +73,7 @@ def database_of(key: bytes) -> bytes | None:
     >>> database_of(b"{redis:0}kcart"), database_of(b"{redis:1:000a}kcart")
     (b'{redis:0}', b'{redis:1:')
     """
-    found = _DATABASE.match(key)
+    found = DATABASE_PREFIX.match(key)
     return found[0] if found else None
 
 
@@ -91,7 +83,7 @@ def layout_of(key: bytes) -> Layout | None:
     >>> layout_of(b"{redis:1:00ff}kcart"), layout_of(b"{redis:1:0000}fsingle")
     (Layout(number=1, spread=True), Layout(number=1, spread=False))
     """
-    found = _SHOWS_LAYOUT.match(key)
+    found = SHOWS_LAYOUT.match(key)
     if found is None:
         return None
     number, partition, recorded = found.groups()
@@ -104,13 +96,13 @@ def within_partition(prefix: bytes) -> bytes:
     >>> within_partition(b"{redis:0}kcart"), within_partition(b"{redis:0}")
     (b'kcart', b'')
     """
-    parts = _KEY.fullmatch(prefix)
+    parts = RECORD_KEY.fullmatch(prefix)
     return parts[2] + parts[3] if parts else b""
 
 
 def is_part_of_collection(key: bytes, record: bytes) -> bool:
     """Return whether a record is the head, owner, draft or page of a collection with pages."""
-    parts = _KEY.fullmatch(key)
+    parts = RECORD_KEY.fullmatch(key)
     if parts is None:
         return False
     if parts[2] == HEAD:
@@ -120,7 +112,7 @@ def is_part_of_collection(key: bytes, record: bytes) -> bool:
 
 def is_committed_draft(client: Client, key: bytes, value: bytes) -> bool:
     """Look up whether a backup's key and value are the draft of collections that exist now."""
-    parts = _KEY.fullmatch(key)
+    parts = RECORD_KEY.fullmatch(key)
     if parts is None or parts[2] != DRAFT:
         return False
     try:
@@ -135,7 +127,7 @@ def find_detached(client: Client, key: bytes, value: bytes) -> Detached | None:
 
     This takes one or two reads for the head of a collection with pages, and none for other keys.
     """
-    parts = _KEY.fullmatch(key)
+    parts = RECORD_KEY.fullmatch(key)
     if parts is None or parts[2] != HEAD or not (pages_id := _pages_id(value)):
         return None
     tag, _, name = parts.groups()

@@ -12,6 +12,7 @@ import secrets
 from hashlib import sha1
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
+from kvstore.common.redis_keys import DATABASES_MAX, HEAD, main_tag_of, tag_of
 from kvstore.common.tasks import start_awaited, start_restarting
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.errors import RedisError
@@ -21,7 +22,6 @@ from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.lua.process import Processes
 from kvstore.redis.storage.cursors import CACHED_BYTES_MAX, BoundedCache, Cursors
 from kvstore.redis.storage.key_counts import KeyCounts
-from kvstore.redis.storage.records import DATABASES_MAX, HEAD, main_tag_of, tag_of
 from kvstore.redis.storage.store import Store, unless_forbidden
 
 if TYPE_CHECKING:

@@ -43,8 +43,8 @@ from kvstore.redis.storage.transaction import UNKNOWN, CacheView, Transaction
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from kvstore.common.redis_keys import Node, PageId
     from kvstore.redis.lua.process import Process, Processes
-    from kvstore.redis.storage.records import Node, PageId
 
 RUN_S_MAX: Final = 5.0
 """Time limit of one run."""

@@ -12,10 +12,10 @@ from functools import partial
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
 from kvstore.cluster.records import Record
+from kvstore.common.redis_keys import HEAD, decode_head, tag_of
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.routing.update_turns import TURN_MS_MAX
 from kvstore.redis.storage import snapshots
-from kvstore.redis.storage.records import HEAD, decode_head, tag_of
 
 TAG = tag_of(0)
 

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 import kvstore.redis.server  # noqa: F401 - registers all commands
+from kvstore.common.redis_keys import Head
 from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.missing import Missing
-from kvstore.redis.storage.records import Head
 from kvstore.redis.storage.transaction import CacheView, Transaction
 
 WORDS = (

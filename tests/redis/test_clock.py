@@ -9,12 +9,12 @@ import pytest
 from redis.exceptions import ResponseError
 
 from kvstore.client import AsyncClient
+from kvstore.common.redis_keys import tag_of
 from kvstore.errors import Unavailable
 from kvstore.node.clock import SystemClock
 from kvstore.node.cluster_clock import ClusterClock
 from kvstore.redis.storage import clock
 from kvstore.redis.storage.clock import Clock
-from kvstore.redis.storage.records import tag_of
 from tests.support.clocks import told_time
 from tests.support.redis_harness import running_gateways
 

@@ -14,6 +14,7 @@ from itertools import count
 
 import pytest
 
+from kvstore.common.redis_keys import LOCK
 from kvstore.errors import KVError
 from kvstore.redis.commands.calls import Calls
 from kvstore.redis.commands.table import COMMANDS
@@ -23,7 +24,6 @@ from kvstore.redis.execution.commit_protocol import CommitProtocol, Event, Mode,
 from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.storage import snapshots
 from kvstore.redis.storage.cursors import Cursors
-from kvstore.redis.storage.records import LOCK
 from tests.redis.model_store import TAG, ModelStore, Slot
 from tests.support import virtual_time
 

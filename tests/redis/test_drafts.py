@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from kvstore.cluster.operations import Delete
+from kvstore.common.redis_keys import DRAFT, OWNER, PAGE, tag_of
 from kvstore.redis.commands.calls import Calls
 from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.execution import committer, groups
-from kvstore.redis.storage.records import DRAFT, OWNER, PAGE, tag_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time

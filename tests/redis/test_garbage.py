@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from kvstore.cluster.operations import ABSENT, Put
-from kvstore.redis.storage.records import PAGE, tag_of
+from kvstore.common.redis_keys import PAGE, tag_of
 
 pytestmark = pytest.mark.virtual_time
 

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 from redis.exceptions import ResponseError
 
+from kvstore.common.redis_keys import NOTIFICATION, OVERFLOW, tag_of
 from kvstore.errors import KVError
 from kvstore.redis import session
 from kvstore.redis.commands import messages
-from kvstore.redis.storage.records import NOTIFICATION, OVERFLOW, tag_of
 
 pytestmark = pytest.mark.virtual_time
 

@@ -8,9 +8,9 @@ from redis.exceptions import ResponseError
 
 from kvstore.cluster.operations import Put
 from kvstore.cluster.replication.watches import Watches
+from kvstore.common.redis_keys import NOTIFICATION, encode, partition_of, tag_of
 from kvstore.errors import Unavailable
 from kvstore.node import watching
-from kvstore.redis.storage.records import NOTIFICATION, encode, partition_of, tag_of
 
 pytestmark = pytest.mark.virtual_time
 

@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 
+from kvstore.common.redis_keys import Head
 from kvstore.redis.errors import RedisError, ScriptPending
 from kvstore.redis.lua import pool_state, process, script_state
 from kvstore.redis.lua.jobs import Changes, Job, Needs, Outcome
@@ -20,7 +21,6 @@ from kvstore.redis.lua.process import Processes
 from kvstore.redis.lua.script_state import Phase, ScriptState
 from kvstore.redis.scripting import Script
 from kvstore.redis.storage.missing import Missing
-from kvstore.redis.storage.records import Head
 from kvstore.redis.storage.transaction import CacheView, Transaction
 
 pytestmark = pytest.mark.virtual_time

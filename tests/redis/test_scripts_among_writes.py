@@ -8,10 +8,10 @@ from itertools import count
 import pytest
 from redis.exceptions import ResponseError
 
+from kvstore.common.redis_keys import LOCK, tag_of
 from kvstore.redis import scripting
 from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.lua.process import Processes
-from kvstore.redis.storage.records import LOCK, tag_of
 
 pytestmark = pytest.mark.virtual_time
 

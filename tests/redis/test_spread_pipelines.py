@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from redis.exceptions import ResponseError
 
+from kvstore.common.redis_keys import HEAD, OWNER, partition_of, tag_of
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.redis.execution import database
-from kvstore.redis.storage.records import HEAD, OWNER, partition_of, tag_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.common.redis_keys import Node, encode
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage import tree
-from kvstore.redis.storage.records import Node, encode
 
 
 class Memory:

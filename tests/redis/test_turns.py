@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvstore.cluster.operations import Delete
+from kvstore.common.redis_keys import LOCK, TURN, tag_of
 from kvstore.errors import DiskFull
 from kvstore.redis.execution import turns
-from kvstore.redis.storage.records import LOCK, TURN, tag_of
 from tests.redis.model_store import ModelStore, Slot
 from tests.support.waiting import until
 

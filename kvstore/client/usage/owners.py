@@ -1,15 +1,14 @@
 """Finds the *owner* of an internal record: the key under which the user knows its bytes.
 
 The parts of a large value (`cluster.large_values`) and the pages of a Redis collection
-(`redis.storage.records`) have only an id in their keys. For each id, an *owner record* names the
+(`common.redis_keys`) have only an id in their keys. For each id, an *owner record* names the
 key. For a large value, that is its upload record.
 """
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from msgspec import DecodeError, msgpack
 
@@ -17,6 +16,7 @@ from kvstore.cluster.large_values import PARTS, UPLOADS, upload_key, upload_of
 from kvstore.cluster.operations import Found, Get
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, decode_record
+from kvstore.common.redis_keys import HEAD, ID_BYTES, OWNER, PAGE_KEY, REDIS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,33 +24,15 @@ if TYPE_CHECKING:
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
 
-REDIS: Final = b"{redis:"
-
-_REDIS_ID_BYTES: Final = 8
-_REDIS_TAG: Final = rb"(\{redis:[0-9a-f:]+\})"
-_match_redis_head: Final = re.compile(_REDIS_TAG + b"k").match
-_match_redis_page: Final = re.compile(_REDIS_TAG + b"p(.{8}).{6}", re.DOTALL).fullmatch
-
 
 def owner_record_of(key: bytes) -> bytes | None:
     """Return the key of the record that names the owner of ``key``; None for an ordinary key."""
-    if page := _match_redis_page(key):
-        return page[1] + b"o" + page[2]
+    if page := PAGE_KEY.fullmatch(key):
+        return page[1] + OWNER + page[2]
     if key.startswith(PARTS):
         with suppress(ValueError):  # a sample also has the keys of malformed requests
             return upload_key(upload_of(key))
     return key if key.startswith(UPLOADS) else None
-
-
-def redis_pages_beside(prefix: bytes) -> bytes | None:
-    """If ``prefix`` selects only the heads of Redis keys, return the prefix of their pages."""
-    head = _match_redis_head(prefix)
-    return head[1] + b"p" if head else None
-
-
-def is_within_redis_pages(prefix: bytes) -> bool:
-    """Return whether ``prefix`` selects only pages of Redis collections, without their heads."""
-    return re.match(_REDIS_TAG + b"p", prefix) is not None
 
 
 def read_records(
@@ -74,7 +56,7 @@ def owners_in(owner_records: dict[bytes, Outcome]) -> dict[bytes, bytes]:
             case [bytes(owner), *_] if key.startswith(UPLOADS):
                 owners[key] = owner
             case bytes(name) if key.startswith(REDIS):
-                owners[key] = key[: key.index(b"}") + 1] + b"k" + name
+                owners[key] = key[: key.index(b"}") + 1] + HEAD + name
             case _:
                 pass
     return owners
@@ -84,7 +66,7 @@ def is_head_of(head: Outcome, owner_record: bytes) -> bool:
     """Return whether a Redis key still has this collection. Pages outlive a deleted collection."""
     match _value_of(head):
         case [str(), bytes(collection), *_]:
-            return collection == owner_record[-_REDIS_ID_BYTES:]
+            return collection == owner_record[-ID_BYTES:]
         case _:
             return False
 

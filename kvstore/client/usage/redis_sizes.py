@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from kvstore.client.outcomes import refuse, shown, text_key
-from kvstore.client.usage.owners import REDIS, is_head_of, owner_record_of, owners_in, read_records
+from kvstore.client.usage.owners import is_head_of, owner_record_of, owners_in, read_records
 from kvstore.cluster.operations import Code, Failed, Found
 from kvstore.cluster.records import value_at
+from kvstore.common.redis_keys import REDIS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -15,7 +15,7 @@ from kvstore.redis.storage.transaction import Transaction
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.redis.storage.records import Head
+    from kvstore.common.redis_keys import Head
 
 Call = tuple[Command, list[bytes]]
 

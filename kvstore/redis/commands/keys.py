@@ -5,13 +5,13 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from kvstore.common.redis_keys import Collection, Head
 from kvstore.redis.commands.strings import UNIX_MS_MAX, kind_of, store, text_at
 from kvstore.redis.commands.table import ALL_KEYS, INTEGER_MIN, NO_KEYS, Options, command, integer
 from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.protocol.patterns import literal_prefix, matcher
 from kvstore.redis.protocol.replies import OK, Status
 from kvstore.redis.storage.containers import KINDS
-from kvstore.redis.storage.records import Collection, Head
 
 if TYPE_CHECKING:
     from collections.abc import Callable

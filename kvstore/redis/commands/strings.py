@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.common.redis_keys import Head
 from kvstore.redis.commands.decimals import long_double, sum_of
 from kvstore.redis.commands.table import (
     ALL_KEYS,
@@ -18,7 +19,6 @@ from kvstore.redis.errors import RedisError, not_an_integer, syntax_error
 from kvstore.redis.protocol.replies import OK
 from kvstore.redis.storage.containers import LongString
 from kvstore.redis.storage.missing import each
-from kvstore.redis.storage.records import Head
 
 if TYPE_CHECKING:
     from kvstore.redis.storage.transaction import Transaction

@@ -13,15 +13,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.redis_keys import Collection
 from kvstore.redis.errors import TooManyConflicts
 from kvstore.redis.storage.missing import Missing
-from kvstore.redis.storage.records import Collection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from kvstore.common.redis_keys import PageId
     from kvstore.redis.storage.cache import Fetch, PageCache
-    from kvstore.redis.storage.records import PageId
     from kvstore.redis.storage.snapshots import Repair
     from kvstore.redis.storage.transaction import CacheView, Transaction
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.redis_keys import DRAFT, HEAD, OWNER, heads_prefix, partition_of, tag_of
 from kvstore.common.tasks import start_restarting
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.flushes import Flushes
@@ -15,7 +16,6 @@ from kvstore.redis.execution.garbage import Sweeper
 from kvstore.redis.execution.hot_keys import HotKeys
 from kvstore.redis.execution.partition import Partition
 from kvstore.redis.storage.layouts import Layout
-from kvstore.redis.storage.records import DRAFT, HEAD, OWNER, heads_prefix, partition_of, tag_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence

@@ -25,19 +25,19 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.client.lowlevel import text_key
 from kvstore.common.log import get_logger
+from kvstore.common.redis_keys import DRAFT, OWNER, PAGE, Collection, page_suffix
 from kvstore.errors import KVError
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.containers import KINDS
-from kvstore.redis.storage.records import DRAFT, OWNER, PAGE, Collection, page_suffix
 from kvstore.redis.storage.removal import remove_draft, remove_pages
 from kvstore.values.codec import unpack_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from kvstore.common.redis_keys import PageId
     from kvstore.redis.execution.partition import Partition
-    from kvstore.redis.storage.records import PageId
     from kvstore.redis.storage.store import Store
     from kvstore.redis.storage.transaction import Transaction
 

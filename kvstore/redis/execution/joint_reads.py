@@ -14,11 +14,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.errors import KVError
-from kvstore.redis.execution.attempts import EXACT_REQUESTS_MAX
-from kvstore.redis.storage.cache import head_of
-from kvstore.redis.storage.missing import Missing
-from kvstore.redis.storage.records import (
+from kvstore.common.redis_keys import (
     HEAD,
     Collection,
     decode_node,
@@ -26,6 +22,10 @@ from kvstore.redis.storage.records import (
     partition_of,
     tag_of,
 )
+from kvstore.errors import KVError
+from kvstore.redis.execution.attempts import EXACT_REQUESTS_MAX
+from kvstore.redis.storage.cache import head_of
+from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.transaction import CacheView, Transaction
 
 if TYPE_CHECKING:

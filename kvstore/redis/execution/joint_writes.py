@@ -18,12 +18,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.operations import ABSENT, Check
+from kvstore.common.redis_keys import DEMAND
 from kvstore.errors import KVError, OutcomeUnknown
 from kvstore.redis.execution.joint_reads import SHORTCUT_S_MAX, head_keys, tags_of
 from kvstore.redis.storage import absences, notifications
 from kvstore.redis.storage.cache import batch_of, dropped_collections, head_of, version_of
 from kvstore.redis.storage.missing import Missing
-from kvstore.redis.storage.records import DEMAND
 from kvstore.redis.storage.transaction import CacheView, Transaction
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.common.log import get_logger
+from kvstore.common.redis_keys import NOTIFICATION
 from kvstore.common.tasks import start_logged, start_restarting
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.redis.errors import (
@@ -37,7 +38,6 @@ from kvstore.redis.execution.units import TIMED_OUT, Unit
 from kvstore.redis.storage import absences, notifications
 from kvstore.redis.storage.cache import PageCache
 from kvstore.redis.storage.missing import Missing
-from kvstore.redis.storage.records import NOTIFICATION
 from kvstore.redis.storage.removal import remove_draft, remove_pages
 from kvstore.redis.storage.snapshots import Repair
 from kvstore.redis.storage.transaction import CacheView, Transaction
@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from kvstore.client import WatchEvent
+    from kvstore.common.redis_keys import Head, Watched
     from kvstore.redis.execution.subscriptions import Subscriptions
     from kvstore.redis.storage.cursors import Cursors
-    from kvstore.redis.storage.records import Head, Watched
     from kvstore.redis.storage.store import Store
 
 log = get_logger(__name__)

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore.common.redis_keys import encode
 from kvstore.redis.lua.jobs import CursorQuestion, Guess, Job, Needs, Outcome, State
-from kvstore.redis.storage.records import encode
 
 _TYPES: Final = Job, State, Needs, Guess, CursorQuestion, Outcome, int, bytes, NoneType
 _DECODERS: Final = [msgspec.msgpack.Decoder(one).decode for one in _TYPES]

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Self
 
-from kvstore.redis.storage.records import Head, Node, PageId
+from kvstore.common.redis_keys import Head, Node, PageId
 from kvstore.redis.storage.transaction import Changes
 
 MEMORY_BYTES_MAX: Final = 64 * 1_048_576

@@ -48,7 +48,7 @@ from kvstore.redis.storage.tree import PAGE_BYTES
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from kvstore.redis.storage.records import Node, PageId
+    from kvstore.common.redis_keys import Node, PageId
 
 UNKNOWN_KEYS_MAX: Final = 16
 """After this many keys that the gateway had not loaded, a run assumes further keys are absent."""

@@ -18,8 +18,8 @@ import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.redis_keys import NAME_BYTES_MAX
 from kvstore.redis.errors import RedisError
-from kvstore.redis.storage.records import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,11 +7,11 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.common.redis_keys import decode_fields, encode
 from kvstore.redis.commands.scans import IN_STORE, Scan, of_kind
 from kvstore.redis.protocol.patterns import literal_prefix, matcher
 from kvstore.redis.protocol.replies import OK
 from kvstore.redis.session_table import session_command
-from kvstore.redis.storage.records import decode_fields, encode
 
 if TYPE_CHECKING:
     from kvstore.redis.session import Session

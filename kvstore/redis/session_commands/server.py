@@ -6,12 +6,12 @@ import os
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.common.redis_keys import tag_of
 from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.errors import RedisError
 from kvstore.redis.protocol.patterns import matcher
 from kvstore.redis.protocol.replies import OK, VERSION, Status
 from kvstore.redis.session_table import SESSION_COMMANDS, session_command, unknown
-from kvstore.redis.storage.records import tag_of
 
 if TYPE_CHECKING:
     from kvstore.redis.session import Session

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
-from kvstore.redis.storage.records import ABSENCE, ALL, HEAD, NOTHING, Watched
+from kvstore.common.redis_keys import ABSENCE, ALL, HEAD, NOTHING, Watched
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

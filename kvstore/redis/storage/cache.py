@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
-from kvstore.redis.storage import absences, snapshots
-from kvstore.redis.storage.records import (
+from kvstore.common.redis_keys import (
     ABSENCE,
     HEAD,
     OWNER,
@@ -25,13 +24,14 @@ from kvstore.redis.storage.records import (
     encode,
     page_suffix,
 )
+from kvstore.redis.storage import absences, snapshots
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from kvstore.cluster.records import Record
+    from kvstore.common.redis_keys import Node, PageId
     from kvstore.redis.storage.missing import Missing
-    from kvstore.redis.storage.records import Node, PageId
     from kvstore.redis.storage.snapshots import Repair
     from kvstore.redis.storage.store import Store, Write
     from kvstore.redis.storage.transaction import CacheView, Transaction

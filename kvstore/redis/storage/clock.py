@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.client.lowlevel import async_run_flow, cluster_time
 from kvstore.cluster.clock_vote import JUMP_MS, ROUND_TRIP_MS_MAX
+from kvstore.common.redis_keys import CLOCK
 from kvstore.common.tasks import start_logged
 from kvstore.errors import DiskFull, KVError, OutcomeUnknown, Overloaded, Unavailable
-from kvstore.redis.storage.records import CLOCK
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient

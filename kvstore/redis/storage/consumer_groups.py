@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from kvstore.common.redis_keys import encode
 from kvstore.redis.storage import tree
-from kvstore.redis.storage.records import encode
 from kvstore.redis.storage.streams import FIRST_ID, LAST_ID, METADATA, PENDING, Stream
 
 if TYPE_CHECKING:

@@ -13,15 +13,15 @@ from random import Random
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.common.redis_keys import Collection, Head, encode
 from kvstore.redis.errors import RedisError, WrongKind
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.missing import each
-from kvstore.redis.storage.records import Collection, Head, encode
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from kvstore.redis.storage.records import Node, Ref
+    from kvstore.common.redis_keys import Node, Ref
     from kvstore.redis.storage.transaction import Transaction
     from kvstore.redis.storage.tree import Entry
 

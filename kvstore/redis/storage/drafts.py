@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
-from kvstore.redis.storage.records import DRAFT, PAGE, encode
+from kvstore.common.redis_keys import DRAFT, PAGE, encode
 from kvstore.values.codec import unpack_value
 
 if TYPE_CHECKING:

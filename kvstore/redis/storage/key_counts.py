@@ -13,9 +13,9 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from kvstore.common.log import get_logger
+from kvstore.common.redis_keys import heads_prefix, is_head
 from kvstore.common.tasks import start_logged
 from kvstore.errors import AuthError, KVError
-from kvstore.redis.storage.records import heads_prefix, is_head
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

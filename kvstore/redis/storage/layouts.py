@@ -20,9 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import ABSENT, Delete, Put
 from kvstore.common.log import get_logger
-from kvstore.common.tasks import start_handled
-from kvstore.redis.errors import RedisError
-from kvstore.redis.storage.records import (
+from kvstore.common.redis_keys import (
     LAYOUT,
     NOTHING,
     SINGLE,
@@ -32,6 +30,8 @@ from kvstore.redis.storage.records import (
     main_tag_of,
     prefix_of,
 )
+from kvstore.common.tasks import start_handled
+from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.store import unless_forbidden
 
 if TYPE_CHECKING:

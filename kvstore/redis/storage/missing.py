@@ -9,7 +9,7 @@ from kvstore.redis.errors import RedisError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from kvstore.redis.storage.records import PageId
+    from kvstore.common.redis_keys import PageId
 
 T = TypeVar("T")
 R = TypeVar("R")

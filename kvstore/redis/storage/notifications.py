@@ -23,8 +23,8 @@ import msgspec
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.cluster.operations import Put
 from kvstore.common.log import get_logger
+from kvstore.common.redis_keys import NOTIFICATION, OVERFLOW, Notification, Overflow, encode
 from kvstore.errors import KVError
-from kvstore.redis.storage.records import NOTIFICATION, OVERFLOW, Notification, Overflow, encode
 
 if TYPE_CHECKING:
     from kvstore.redis.storage.store import Store, Write

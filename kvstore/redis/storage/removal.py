@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.redis_keys import OWNER, PAGE
 from kvstore.redis.storage.drafts import claim
-from kvstore.redis.storage.records import OWNER, PAGE
 
 if TYPE_CHECKING:
     from kvstore.redis.storage.store import Store

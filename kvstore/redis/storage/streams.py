@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from kvstore.common.redis_keys import decode_fields, encode
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.containers import KINDS, Hash
-from kvstore.redis.storage.records import decode_fields, encode
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -17,15 +17,15 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.common.redis_keys import ALL, ID_BYTES, NAME_BYTES_MAX, Collection, Head, Node, PageId
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.cursors import Cursors
 from kvstore.redis.storage.missing import Missing, each
-from kvstore.redis.storage.records import ALL, NAME_BYTES_MAX, Collection, Head, Node, PageId
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
-    from kvstore.redis.storage.records import Ref, Watched
+    from kvstore.common.redis_keys import Ref, Watched
 
 
 T = TypeVar("T")
@@ -339,7 +339,7 @@ class Transaction:
         # Deterministic ids keep the inputs of a later Lua script unchanged when this command is
         # rerun, so the script need not be rerun too.
         number = b"%d %d" % (self.seed, len(self.created))
-        collection = blake2b(number, digest_size=8, key=self.cache.salt).digest()
+        collection = blake2b(number, digest_size=ID_BYTES, key=self.cache.salt).digest()
         self.owners[collection] = name
         self.created.add(collection)
         return collection

@@ -26,14 +26,14 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.common.redis_keys import Node
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.missing import each
-from kvstore.redis.storage.records import Node
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from kvstore.redis.storage.records import Ref
+    from kvstore.common.redis_keys import Ref
 
 PAGE_BYTES: Final = 4_096
 """The size above which a page is split. An entry larger than this gets its own page."""

@@ -32,6 +32,7 @@ lets the garbage collection find the pages that are left (`kvstore.redis.executi
 
 from __future__ import annotations
 
+import re
 from binascii import crc_hqx
 from typing import Any, Final, NamedTuple
 
@@ -44,6 +45,9 @@ SPREAD_PARTITIONS: Final = 16_384
 
 NAME_BYTES_MAX: Final = KEY_BYTES_MAX - 32
 """The longest Redis key: the store's limit without the tag."""
+
+REDIS: Final = b"{redis:"
+ID_BYTES: Final = 8
 
 HEAD: Final = b"k"
 PAGE: Final = b"p"
@@ -60,6 +64,16 @@ CLOCK: Final = b"c"
 
 SINGLE: Final = b"single"
 SPREAD: Final = b"spread"
+
+_TAG: Final = rb"(\{redis:[0-9a-f:]+\})"
+DATABASE_PREFIX: Final = re.compile(rb"\{redis:\d+[:}]")
+PAGE_KEY: Final = re.compile(_TAG + PAGE + b"(.{%d}).{6}" % ID_BYTES, re.DOTALL)
+RECORD_KEY: Final = re.compile(rb"(\{redis:[^}]*\})(.)(.*)", re.DOTALL)
+"""The groups are the tag of the partition, the kind of record, and its name."""
+SHOWS_LAYOUT: Final = re.compile(
+    rb"\{redis:(\d+)(:[0-9a-f]{4})?\}(?:%b|%b(%b|%b)\Z)" % (HEAD, LAYOUT, SINGLE, SPREAD)
+)
+"""The key of a head or a layout record. The groups are the database, partition and layout."""
 
 DATABASES_MAX: Final = 16
 """Number of databases, the same as Redis's default."""
@@ -241,3 +255,14 @@ def is_head(key: str | bytes) -> bool:
     """Return whether the key of a database's record is that of a head."""
     raw = key.encode() if isinstance(key, str) else key
     return raw.partition(b"}")[2].startswith(HEAD)
+
+
+def redis_pages_beside(prefix: bytes) -> bytes | None:
+    """If ``prefix`` selects only the heads of Redis keys, return the prefix of their pages."""
+    head = re.match(_TAG + HEAD, prefix)
+    return head[1] + PAGE if head else None
+
+
+def is_within_redis_pages(prefix: bytes) -> bool:
+    """Return whether ``prefix`` selects only pages of Redis collections, without their heads."""
+    return re.match(_TAG + PAGE, prefix) is not None
