@@ -20,7 +20,7 @@ from kvstore.backup.choice import Choice, Mode
 from kvstore.backup.fences import counter_of
 from kvstore.backup.formats.slots import end_of
 from kvstore.backup.formats.values import value_file_name
-from kvstore.backup.protection import JOB, QUEUES, permanent_keys, read_records
+from kvstore.backup.protection import permanent_keys, read_records
 from kvstore.backup.redis_keys import (
     Layout,
     database_of,
@@ -33,6 +33,7 @@ from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.operations import Code, Failed, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record, expires_at_ms, is_expired, is_manifest
+from kvstore.common.recipe_keys import JOB_KEY, LAST, QUEUES
 from kvstore.common.redis_keys import DATABASES_MAX, HEAD, REDIS, heads_prefix, prefix_of
 from kvstore.errors import CorruptValue
 
@@ -112,14 +113,14 @@ class _Search:
         if not (target.startswith(QUEUES) or self._may_have_keys(QUEUES)):
             return None
         for saved in self._saved(QUEUES):
-            jobs = {key: job for key in saved if (job := JOB.fullmatch(key))}
-            counters = {job[1] + b"last" for job in jobs.values()}
+            jobs = {key: job for key in saved if (job := JOB_KEY.fullmatch(key))}
+            counters = {job[1] + LAST.encode() for job in jobs.values()}
             current = run_flow(self._client, read_records, [*jobs, *counters])
             if conflict := self._unreadable(current):
                 return conflict
             for key, job in jobs.items():
                 queue = job[1]
-                counter = queue + b"last"
+                counter = queue + LAST.encode()
                 if key in current and self._differs(key, saved[key], current[key]):
                     return Conflict(
                         f"{_quoted(key)} is one job in the backup and another in the store, and "

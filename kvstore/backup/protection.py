@@ -11,12 +11,10 @@ so it is recognised by its fencing token, which the backup has in the same slot.
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from kvstore.backup.choice import Mode
-from kvstore.backup.fences import FENCES, is_counter, lock_key_of
 from kvstore.backup.folders.cluster import ClusterFolder
 from kvstore.backup.formats.slots import end_of
 from kvstore.backup.redis_keys import is_part_of_collection
@@ -24,6 +22,7 @@ from kvstore.client.lowlevel import cluster_id_of, refuse, run_flow, shown
 from kvstore.cluster.operations import Absent, Code, Failed, Found, Get
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import expires_at_ms
+from kvstore.common.recipe_keys import FENCES, JOB_KEY, LOCK_KEY, is_counter, lock_key_of
 from kvstore.common.redis_keys import REDIS
 from kvstore.errors import CorruptValue
 
@@ -36,11 +35,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client, ClientCore
     from kvstore.client.lowlevel import Flow
 
-QUEUES: Final = b"queue:{"
-JOB: Final = re.compile(rb"(queue:\{.*\}:)(?:job|failed):(\d{20})", re.DOTALL)
-"""The key of a job or a dead letter. The groups are the queue's prefix and the job's number."""
-
-_LOCK: Final = re.compile(rb"lock:|election:|semaphore:|queue:\{.*\}:taken:\d{20}\Z", re.DOTALL)
 _SLOTS_CACHED: Final = 8
 
 
@@ -67,16 +61,16 @@ class Protection:
             return keys
         keys = {key for key in keys if not self._is_protected(slot, key, records[key])}
         # Such a key was no lock when the backup was taken, but it may be one now.
-        named_like_locks = [key for key in keys if _LOCK.match(key)]
+        named_like_locks = [key for key in keys if LOCK_KEY.match(key)]
         for key, record in run_flow(self._client, read_records, named_like_locks).items():
             if record is None or expires_at_ms(record):
                 keys.remove(key)
         return keys
 
     def _is_protected(self, slot: int, key: bytes, record: bytes) -> bool:
-        if JOB.fullmatch(key) or (key.startswith(REDIS) and is_part_of_collection(key, record)):
+        if JOB_KEY.fullmatch(key) or (key.startswith(REDIS) and is_part_of_collection(key, record)):
             return True
-        return bool(expires_at_ms(record) and (_LOCK.match(key) or key in self._leases(slot)))
+        return bool(expires_at_ms(record) and (LOCK_KEY.match(key) or key in self._leases(slot)))
 
     def _read_leases(self, slot: int) -> set[bytes]:
         return {

@@ -2,8 +2,7 @@
 
 A backlog of jobs can fill the disks, and a worker cannot delete a job without first marking it as
 taken. So full nodes accept these writes (`replication.space`). They are recognised by their keys,
-which `kvstore.recipes.aio.job` and `kvstore.recipes.aio.line` define, because workers send
-nothing else that tells them apart.
+which `kvstore.common.recipe_keys` defines, because workers send nothing else that tells them apart.
 
 None of them adds a job. A *mark* is small and expires: a job's lease or pause, its number of
 attempts, or an idle worker's place in the line. A *dead letter* replaces a job that exists.
@@ -11,11 +10,11 @@ attempts, or an idle worker's place in the line. A *dead letter* replaces a job 
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import Put
 from kvstore.cluster.replication.space import WorkerWrites
+from kvstore.common.recipe_keys import DEAD_LETTER_KEY, JOB, MARK_KEY
 
 if TYPE_CHECKING:
     from kvstore.cluster.operations import Write
@@ -25,18 +24,13 @@ MARK_BYTES_MAX: Final = 4_096
 """Maximum value size of a worker's mark on a job. The largest mark is a pause, which holds 1,000
 characters of an error."""
 
-_MARK: Final = re.compile(
-    rb"queue:\{.*\}:(?:(?:taken|taken-tries|idle-place):\d{20}|idle-last)", re.DOTALL
-)
-_DEAD_LETTER: Final = re.compile(rb"(queue:\{.*\}:)(?:failed|error)(:\d{20})", re.DOTALL)
-
 
 def is_worker_key(key: bytes) -> bool:
     """Return whether this is a key that the workers of a job queue write.
 
     Such a key holds either temporary state, such as a job's lease, or a dead-lettered job.
     """
-    return bool(_MARK.fullmatch(key) or _DEAD_LETTER.fullmatch(key))
+    return bool(MARK_KEY.fullmatch(key) or DEAD_LETTER_KEY.fullmatch(key))
 
 
 def is_worker_write(write: Write, prefix: bytes, store: Store) -> bool:
@@ -48,10 +42,10 @@ def is_worker_write(write: Write, prefix: bytes, store: Store) -> bool:
     """
     if type(write) is not Put:
         return False
-    if letter := _DEAD_LETTER.fullmatch(write.key):
-        return store.read(prefix + letter[1] + b"job" + letter[2]) is not None
+    if letter := DEAD_LETTER_KEY.fullmatch(write.key):
+        return store.read(prefix + letter[1] + f"{JOB}:".encode() + letter[2]) is not None
     is_temporary = write.ttl_ms > 0 and len(write.value) <= MARK_BYTES_MAX
-    return is_temporary and _MARK.fullmatch(write.key) is not None
+    return is_temporary and MARK_KEY.fullmatch(write.key) is not None
 
 
 WORKER_WRITES: Final = WorkerWrites(has_key=is_worker_key, has_write=is_worker_write)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client.lowlevel import refuse
 from kvstore.cluster.operations import Incr, Number
 from kvstore.cluster.placement.slots import slots_of
+from kvstore.common.recipe_keys import DIGITS, JOB, LAST, TAKEN
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.values.codec import check_key
 
@@ -27,9 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from kvstore.client.lowlevel import Attempt, Flow
-
-DIGITS: Final = 20
-"""Width to which job numbers are zero-padded, so that their keys sort in order."""
 
 _STEP_MAX: Final = 2**24
 """Largest step between two job numbers. The 64-bit counter lasts for about 10**12 jobs."""
@@ -85,7 +83,7 @@ class LaterJobs:
             prefix: [random_step() for _ in placeholders]
             for prefix, placeholders in self._placeholders.items()
         }
-        ops = [Incr(check_key(f"{prefix}last"), sum(steps[prefix])) for prefix in steps]
+        ops = [Incr(check_key(f"{prefix}{LAST}"), sum(steps[prefix])) for prefix in steps]
         core = attempt.core
         yield from core.ready(attempt.deadline)
         slots = slots_of([op.key for op in ops], core.table.slot_count)
@@ -99,6 +97,6 @@ class LaterJobs:
             offsets = accumulate(steps[prefix])
             for placeholder, offset in zip(self._placeholders[prefix], offsets, strict=True):
                 number = padded(outcome.value - op.by + offset)
-                for start in f"{prefix}job:", f"{prefix}taken:":
+                for start in f"{prefix}{JOB}:", f"{prefix}{TAKEN}:":
                     new_keys[(start + placeholder).encode()] = (start + number).encode()
         attempt.rename(new_keys)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from kvstore.common.names import name_text
+from kvstore.common.recipe_keys import ELECTION
 from kvstore.recipes.aio.lease import AsyncLease
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ class AsyncElection(AsyncLease):
         ttl: float = 10.0,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        super().__init__(client, f"election:{name_text(name)}", candidate, ttl=ttl, on_lost=on_lost)
+        super().__init__(client, ELECTION + name_text(name), candidate, ttl=ttl, on_lost=on_lost)
 
     async def leader(self) -> Any:
         """Return the value that identifies the current leader, or None if there is no leader.

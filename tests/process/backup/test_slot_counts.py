@@ -11,7 +11,7 @@ import redis
 
 import kvstore
 from kvstore import recipes
-from kvstore.recipes.fence import fence_key_of
+from kvstore.common.recipe_keys import fence_key_of
 from tests.support.cluster_processes import command_here, running_cluster
 from tests.support.points import taking_rounds
 from tests.support.redis_processes import gateway

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore import recipes
 from kvstore.client import AsyncClient
+from kvstore.common.recipe_keys import line_of
 from kvstore.errors import Overloaded
 from kvstore.node import watching
 from kvstore.recipes.aio import line
@@ -73,7 +74,7 @@ def test_past_the_limit_of_watches_a_waiter_is_refused_at_once(monkeypatch) -> N
 @pytest.mark.parametrize("dead", [2, 50])
 def test_the_places_of_dead_waiters_go_in_one_step(dead: int) -> None:
     cluster = CalmCluster(8)
-    db, prefix = cluster.caller.client, line.line_of("lock:hot") + "place:"
+    db, prefix = cluster.caller.client, line_of("lock:hot") + "place:"
     for number in range(dead):
         cluster.call(db.put(f"{prefix}{number:020}", "dead"))
     cluster.call(recipes.lock(db, "hot", ttl=3_600).acquire())
