@@ -298,7 +298,7 @@ class EmbeddedNode:
             self._running = node
             snapshots = node.snapshots
             self._garbage = GarbageCollection(
-                node.id, startup.deps, node, node.table, lambda: snapshots.needs_content
+                node.id, startup.deps, node, node.table, lambda: snapshots.participant.needs_content
             )
             await node.wait_ready()
         except BaseException:

@@ -32,8 +32,8 @@ from typing import Any, Final
 import pytest
 import rocksdict
 
-from kvstore.node import snapshots
 from kvstore.node.clock import SystemClock
+from kvstore.node.snapshots import coordinator, participant
 from kvstore.storage import rocksdb
 from tests.simulation.planted import clocks, replication, transactions
 from tests.simulation.planted.registry import searchable_in
@@ -106,7 +106,8 @@ def main() -> None:
     """Apply the alterations and run the node's command."""
     clock, plant, links, *command = sys.argv[1:]
     shift_clock(clock)
-    pytest.MonkeyPatch().setattr(snapshots, "HOLD_MS", HOLD_MS)
+    for module in (coordinator, participant):
+        pytest.MonkeyPatch().setattr(module, "HOLD_MS", HOLD_MS)
     signal.signal(signal.SIGURG, lambda *_: threading.Thread(target=compact_all).start())
     if links != NOTHING:
         redirect_links(Path(links))

@@ -85,7 +85,7 @@ async def test_watches_and_backups_of_a_node_do_not_use_the_other_cluster(tmp_pa
         query = Send(lost.address, RouteQuery(1))
         for_streams = _NodeTransport(node)
         assert isinstance(await for_streams._open(lost.address, None), LinkLost)
-        for transport in (node._relay._transport, node.snapshots._transport):
+        for transport in (node._relay._transport, node.snapshots.coordinator._transport):
             (reply,) = await transport.exchange([query], time.monotonic() + WAIT_S)
             assert isinstance(reply, NotSent)
             assert "cluster" in reply.detail

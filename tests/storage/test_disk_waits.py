@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.node.snapshots import _KeptSnapshot
+from kvstore.node.snapshots.participant import _KeptSnapshot
 from kvstore.storage import disk_waits
 from kvstore.storage.engine import EngineError, Table
 from kvstore.storage.rocksdb import RocksEngine

@@ -32,7 +32,7 @@ from kvstore.errors import (
     SetupError,
     VersionConflict,
 )
-from kvstore.node.snapshots import HOLD_MS
+from kvstore.node.snapshots.participant import HOLD_MS
 from tests.support.cluster_processes import command_here, kill, running_cluster
 from tests.support.disks import BrittleDisk
 from tests.support.waiting import WAIT_S, wait_for

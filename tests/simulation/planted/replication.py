@@ -20,7 +20,7 @@ from kvstore.cluster.replication.outputs import Redirect
 from kvstore.cluster.replication.reads import Read, Reads
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.slot_table import SlotTable
-from kvstore.node import snapshots
+from kvstore.node.snapshots import coordinator, participant
 from tests.simulation.planted.registry import Search, plant
 
 if TYPE_CHECKING:
@@ -535,10 +535,10 @@ def copy_forgets_the_promise(patch: pytest.MonkeyPatch) -> None:
 @plant(search=None)
 def backup_trusts_any_primary(patch: pytest.MonkeyPatch) -> None:
     """R6: a snapshot takes the copy of a primary although a higher ballot is established."""
-    patch.setattr(snapshots, "_is_deposed", lambda position, copies: False)
+    patch.setattr(coordinator, "_is_deposed", lambda position, copies: False)
 
 
 @plant(search=None)
 def backup_unconfirmed(patch: pytest.MonkeyPatch) -> None:
     """R6: a snapshot takes the copy of a primary that no quorum confirms."""
-    patch.setattr(snapshots, "_copies_needed", lambda config, me: 1)
+    patch.setattr(participant, "_copies_needed", lambda config, me: 1)

@@ -24,7 +24,7 @@ def begin_snapshot(machine: Machine) -> asyncio.Task[SnapshotReply]:
     assert machine.node is not None
     assert machine.process is not None
     snapshots = machine.node.snapshots
-    snapshots._transport._finalizer.detach()  # simulated processes end without closing it
+    snapshots.coordinator._transport._finalizer.detach()  # simulated processes never close it
     return machine.process.spawn(snapshots.answer(SnapshotQuery(1, TakeSnapshot())))
 
 
@@ -35,7 +35,7 @@ def read_snapshot(machines: list[Machine], snapshot: Snapshot) -> dict[str, Any]
     for slot, places in enumerate(snapshot.holders):
         holders = filter(None, (nodes.get(snapshot.nodes[place]) for place in places))
         for node in holders:
-            page = node.snapshots._read(snapshot.snapshot, slot, b"")
+            page = node.snapshots.participant._read(snapshot.snapshot, slot, b"")
             if isinstance(page, Rows) and all(is_intact(record) for _, record in page.rows):
                 assert not page.more
                 for key, record in page.rows:
@@ -77,4 +77,4 @@ class Backups:
             if torn := torn_batches(values, world.history.events):
                 world.bank.faults.append(f"a backup has a part of {torn[0]}")
         for _, node in world.nodes():
-            node.snapshots._end(snapshot.snapshot)
+            node.snapshots.participant._end(snapshot.snapshot)

@@ -72,7 +72,7 @@ class Points:
         """Take one point. Return its changes, or None for the first point."""
         for machine in self._machines.values():
             if machine.node is not None:  # simulated processes end without closing it
-                machine.node.snapshots._transport._finalizer.detach()
+                machine.node.snapshots.coordinator._transport._finalizer.detach()
         new = await self.nodes.take_marked_snapshot(self.last)
         changes = None
         try:
@@ -106,7 +106,9 @@ class Points:
             node = self._machines[snapshot.nodes[place]].node
             records: Records = {}
             while node is not None:
-                page = node.snapshots._read(snapshot.snapshot, slot, max(records, default=b""))
+                page = node.snapshots.participant._read(
+                    snapshot.snapshot, slot, max(records, default=b"")
+                )
                 if not isinstance(page, Rows) or not are_intact([row[1] for row in page.rows]):
                     break
                 records.update(page.rows)

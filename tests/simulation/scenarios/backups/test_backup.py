@@ -11,7 +11,8 @@ import pytest
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record
 from kvstore.errors import KVError
-from kvstore.node.snapshots import Snapshots
+from kvstore.node.snapshots.coordinator import SnapshotCoordinator
+from kvstore.node.snapshots.participant import SnapshotParticipant
 from kvstore.values.codec import unpack_value
 from kvstore.wire.protocol import (
     KeepSnapshot,
@@ -84,7 +85,7 @@ def snapshots_seen(seed):
 def take(cluster, machine):
     """Let a node take a snapshot; return its answer."""
     snapshots = machine.node.snapshots
-    snapshots._transport._finalizer.detach()  # simulated processes end without closing it
+    snapshots.coordinator._transport._finalizer.detach()  # simulated processes never close it
     task = machine.process.spawn(snapshots.answer(SnapshotQuery(1, TakeSnapshot())))
     assert cluster.universe.run(cluster.universe.now + 100, task.done)
     return task.result().answer
@@ -99,7 +100,7 @@ def read(cluster, snapshot):
         alive = [machine for machine in alive if machine.node is not None]
         if not alive:  # the others were behind in this slot when the snapshot was taken
             return None
-        rows = random.choice(alive).node.snapshots._read(snapshot.snapshot, slot, b"")
+        rows = random.choice(alive).node.snapshots.participant._read(snapshot.snapshot, slot, b"")
         if isinstance(rows, NoSnapshot):  # it was killed and started since
             return None
         assert isinstance(rows, Rows)
@@ -111,7 +112,7 @@ def read(cluster, snapshot):
 @pytest.fixture(autouse=True)
 def nodes_are_told_one_by_one(monkeypatch):
     """Let some time pass between the times at which the nodes keep their state."""
-    ask = Snapshots._ask
+    ask = SnapshotCoordinator._ask
 
     async def one_by_one(self, addresses, what, seconds):
         if type(what) is not KeepSnapshot:
@@ -122,7 +123,7 @@ def nodes_are_told_one_by_one(monkeypatch):
             await asyncio.sleep(0.01)
         return answers
 
-    monkeypatch.setattr(Snapshots, "_ask", one_by_one)
+    monkeypatch.setattr(SnapshotCoordinator, "_ask", one_by_one)
 
 
 @pytest.mark.parametrize("seeds", chunks(40, size=2, quick=0))
@@ -136,14 +137,14 @@ def test_a_snapshot_has_no_write_without_those_before_it(seeds):
 @pytest.mark.long
 def test_nodes_that_keep_their_state_without_waiting_for_each_other_are_noticed(monkeypatch):
     """A planted bug: writes go on while the nodes keep the snapshot one after the other."""
-    hold = Snapshots._hold_writes
+    hold = SnapshotParticipant._hold_writes
 
     def holding_nothing(self, snapshot, limit_ms):
         answer = hold(self, snapshot, limit_ms)
         self._table.holds_writes = False
         return answer
 
-    monkeypatch.setattr(Snapshots, "_hold_writes", holding_nothing)
+    monkeypatch.setattr(SnapshotParticipant, "_hold_writes", holding_nothing)
     torn = 0
     for seed in range(4):
         with suppress(AssertionError):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.node.snapshots import HOLD_MS, HOLD_MS_MAX, Snapshots
+from kvstore.node.snapshots.participant import HOLD_MS, HOLD_MS_MAX, SnapshotParticipant
 from kvstore.wire.protocol import (
     EndSnapshot,
     HoldWrites,
@@ -27,13 +27,13 @@ TAKE = TakeSnapshot(partial=True, knows_transactions=True)
 def limits_ms(monkeypatch):
     """The limit of each hold that any node begins."""
     limits = []
-    hold = Snapshots._hold_writes
+    hold = SnapshotParticipant._hold_writes
 
     def recording(self, snapshot, limit_ms):
         limits.append(limit_ms)
         return hold(self, snapshot, limit_ms)
 
-    monkeypatch.setattr(Snapshots, "_hold_writes", recording)
+    monkeypatch.setattr(SnapshotParticipant, "_hold_writes", recording)
     return limits
 
 
@@ -51,7 +51,7 @@ def move_away(cluster, machine, round_trip_ms):
 
 def ask(cluster, machine, request):
     snapshots = machine.node.snapshots
-    snapshots._transport._finalizer.detach()  # simulated processes end without closing it
+    snapshots.coordinator._transport._finalizer.detach()  # simulated processes never close it
     task = machine.process.spawn(snapshots.answer(SnapshotQuery(1, request)))
     cluster.universe.run(cluster.universe.now + 5, task.done)
     return task.result().answer
@@ -72,7 +72,7 @@ def test_a_snapshot_with_a_distant_node_is_complete(round_trip_ms, coordinator, 
         assert sum(map(values.get, accounts)) == 100 * BALANCE
         for machine in cluster.machines:
             ask(cluster, machine, EndSnapshot(snapshot.snapshot))
-            assert not machine.node.snapshots.needs_content
+            assert not machine.node.snapshots.participant.needs_content
         cluster.pass_time(0.3)
 
 
@@ -101,8 +101,10 @@ def test_a_node_that_is_too_distant_for_any_hold_delays_no_write(limits_ms):
 
 
 def test_nodes_that_ignore_the_longer_limit_still_give_a_partial_snapshot(monkeypatch):
-    hold = Snapshots._hold_writes
-    monkeypatch.setattr(Snapshots, "_hold_writes", lambda self, id_, _: hold(self, id_, HOLD_MS))
+    hold = SnapshotParticipant._hold_writes
+    monkeypatch.setattr(
+        SnapshotParticipant, "_hold_writes", lambda self, id_, _: hold(self, id_, HOLD_MS)
+    )
     cluster = CalmCluster(slot_count=8)
     move_away(cluster, cluster.machines[2], 120)
     assert 0 < ask(cluster, cluster.machines[0], TAKE).holders.count([]) < 8

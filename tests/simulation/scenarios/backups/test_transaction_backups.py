@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from kvstore.cluster.replication.steps import Finish, Finished, Lock, Vote
-from kvstore.node.snapshots import UNCONFIRMED_S, Snapshots
+from kvstore.node.snapshots.coordinator import UNCONFIRMED_S, SnapshotCoordinator
 from kvstore.wire.protocol import DrainTransactions, HoldWrites, KeepSnapshot, Snapshot
 from tests.simulation.runtime.held_steps import TransactingCluster
 from tests.simulation.runtime.machines import PORT
@@ -29,12 +29,12 @@ def take(cluster, machine, seconds=10):
     values = read_snapshot(cluster.machines, snapshot)
     for each in cluster.machines:
         if each.node is not None:
-            each.node.snapshots._end(snapshot.snapshot)
+            each.node.snapshots.participant._end(snapshot.snapshot)
     return values
 
 
 def test_no_step_at_any_point_of_a_snapshot_splits_a_transaction(monkeypatch):
-    cluster, ask = TransactingCluster(monkeypatch), Snapshots._ask
+    cluster, ask = TransactingCluster(monkeypatch), SnapshotCoordinator._ask
     first, releasing_at = None, None
 
     def slow_disks(factor):
@@ -57,7 +57,7 @@ def test_no_step_at_any_point_of_a_snapshot_splits_a_transaction(monkeypatch):
             answers |= await ask(self, [address], what, seconds)
         return answers
 
-    monkeypatch.setattr(Snapshots, "_ask", ask_one_by_one)
+    monkeypatch.setattr(SnapshotCoordinator, "_ask", ask_one_by_one)
     ends = cluster.home, cluster.participant
     cases = product(
         (Vote, Finish, Lock, Finished), ends, product((KeepSnapshot, HoldWrites), (1, 0))
@@ -84,7 +84,7 @@ def test_a_backup_ends_beside_steady_transfers(monkeypatch):
 def test_unconfirmed_primaries_never_give_a_whole_backup(monkeypatch):
     """Their successors may have committed a part of a transaction."""
     cluster = TransactingCluster(monkeypatch, slot_count=2)
-    monkeypatch.setattr("kvstore.node.snapshots._copies_needed", lambda config, me: 4)
+    monkeypatch.setattr("kvstore.node.snapshots.participant._copies_needed", lambda config, me: 4)
     end = cluster.universe.now + 1.5 * UNCONFIRMED_S
     while cluster.universe.now < end:
         assert not isinstance(take(cluster, cluster.home, seconds=100), dict)

@@ -6,7 +6,7 @@ from kvstore.client.lowlevel import async_run_flow
 from kvstore.cluster.operations import ABSENT, Atomic, Check, Done
 from kvstore.cluster.records import decode_record
 from kvstore.cluster.replication.slot import Primary
-from kvstore.node.snapshots import UNCONFIRMED_S, Snapshots
+from kvstore.node.snapshots.coordinator import UNCONFIRMED_S, SnapshotCoordinator
 from kvstore.values.codec import unpack_value
 from kvstore.wire.protocol import HoldWrites, NoSnapshot, Snapshot, SnapshotQuery, TakeSnapshot
 from tests.simulation.planted import replication as planted
@@ -72,7 +72,7 @@ def depose(cluster, primary, others):
 def value_in_snapshot(cluster, coordinator, *, is_confirmed=None):
     """Return the key's value in a new snapshot, None if its slot is missing, or the refusal."""
     snapshots = coordinator.node.snapshots
-    snapshots._transport._finalizer.detach()  # simulated processes end without closing it
+    snapshots.coordinator._transport._finalizer.detach()  # simulated processes never close it
     task = coordinator.process.spawn(snapshots.answer(SnapshotQuery(1, TakeSnapshot(partial=True))))
     assert cluster.universe.run(cluster.universe.now + 100, task.done)
     answer = task.result().answer
@@ -83,7 +83,7 @@ def value_in_snapshot(cluster, coordinator, *, is_confirmed=None):
         return None
     address = answer.nodes[answer.holders[0][0]]
     (holder,) = (each for each in cluster.machines if f"{each.host}:{PORT}" == address)
-    ((_, record),) = holder.node.snapshots._read(answer.snapshot, 0, b"").rows
+    ((_, record),) = holder.node.snapshots.participant._read(answer.snapshot, 0, b"").rows
     return unpack_value(decode_record(record).value)
 
 
@@ -126,7 +126,7 @@ def test_a_deposed_primary_does_not_stand_in_for_a_late_successor(
             if address in nodes
         }
 
-    monkeypatch.setattr(Snapshots, "_ask", ask_all_but_the_successor)
+    monkeypatch.setattr(SnapshotCoordinator, "_ask", ask_all_but_the_successor)
     assert value_in_snapshot(cluster, follower) == expected
 
 

@@ -17,9 +17,10 @@ from kvstore.cluster.large_values import PART_BYTES, READERS_MS
 from kvstore.cluster.operations import Code, Found, Get, Incr, Scan, Validation
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import record_version, unpack_version
-from kvstore.node import garbage_collection, snapshots, watching
+from kvstore.node import garbage_collection, watching
 from kvstore.node.routing import route_table, router
 from kvstore.node.routing.pending_request import NO_ROOM
+from kvstore.node.snapshots import participant
 from kvstore.security.access import Access, refusal
 from kvstore.values.codec import version_from_text
 from kvstore.wire.protocol import Request
@@ -183,7 +184,7 @@ def test_r43_an_operation_is_not_split_between_frames(cluster, monkeypatch):
 
 
 def test_r44_concurrent_reads_of_a_snapshot_agree_on_all_holders(cluster, backup, monkeypatch):
-    monkeypatch.setattr(snapshots, "PAGE_BYTES", 200)
+    monkeypatch.setattr(participant, "PAGE_BYTES", 200)
     (page,) = cluster.ask(cluster.primary, [PAGE])
     snapshot = cluster.call(backup.take_marked_snapshot(None)).snapshot
     cluster.keep_writing()
