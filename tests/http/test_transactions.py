@@ -191,7 +191,7 @@ async def test_a_large_value_can_be_read_checked_and_fetched_by_its_version(http
 
 
 async def test_a_snapshot_over_the_limit_is_too_large_also_if_the_nodes_answer_is_full(monkeypatch):
-    monkeypatch.setattr("kvstore.node.routing.router.ANSWER_BYTES_MAX", 8_000)
+    monkeypatch.setattr("kvstore.node.routing.answer_limits.ANSWER_BYTES_MAX", 8_000)
     monkeypatch.setattr("kvstore.node.ports.checks.ANSWER_BYTES_MAX", 8_000)
     async with real_node(answer_bytes_max=4_000) as http:
         await plain(http, *(op("put", f"k{n}", value="x" * 900) for n in range(20)))

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from kvstore.cluster.operations import Found, Get, Put
-from kvstore.node.routing import router
+from kvstore.node.routing import answer_limits
 from kvstore.node.routing.pending_request import NO_ROOM
 from kvstore.wire.protocol import Request
 from tests.support.cluster_harness import running_cluster
@@ -26,7 +26,7 @@ async def test_a_request_collects_one_full_answer_however_many_nodes_it_asks(tmp
     async with running_cluster(tmp_path, "a", "b", "c") as cluster:
         node = cluster.sites[0].node
         await node.submit(request_of([Put(key, value) for key in keys]))
-        monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1_000)
+        monkeypatch.setattr(answer_limits, "ANSWER_BYTES_MAX", 1_000)
         for first in range(10):  # the first keys are local in some rounds, and forwarded in others
             response = await node.submit(request_of([*map(Get, keys[first:])]))
             assert [*map(type, response.results[:2])] == [Found, Found]
@@ -40,7 +40,7 @@ async def test_reads_that_have_waited_for_a_leader_count_too(tmp_path, monkeypat
     async with running_cluster(tmp_path, "a") as cluster:
         node = cluster.sites[0].node
         await node.submit(request_of([Put(key, value) for key in keys]))
-        monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1_000)
+        monkeypatch.setattr(answer_limits, "ANSWER_BYTES_MAX", 1_000)
         with monkeypatch.context() as without_leaders:
             without_leaders.setattr(type(node.table), "submit", lambda _, calls: calls)
             ops = [*map(Get, keys), Put(b"w", value)]  # gets alone would bypass the router

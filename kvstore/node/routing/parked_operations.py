@@ -66,15 +66,25 @@ class ParkedOperations:
             self._count_down(ticket)
         return tickets
 
-    def slots(self) -> list[int]:
-        return list(self._waiting)
+    def retry(self, route: Callable[[Ticket], None], wake: Callable[[], None]) -> None:
+        """Pass the waiting operations to ``route``, which may add them again.
 
-    def waits(self, slot: int) -> bool:
-        return slot in self._waiting
+        The operations of each slot are retried in order. If one still has to wait, the rest of that
+        slot's operations are not tried, and stay queued.
+        """
+        for slot in list(self._waiting):
+            tickets = self.pop(slot)
+            for place, ticket in enumerate(tickets):
+                route(ticket)
+                if slot in self._waiting:
+                    for other in tickets[place + 1 :]:
+                        self.add(other)
+                    break
+            wake()
 
     def withdraw(self, is_over: Callable[[Ticket], bool]) -> Iterator[Ticket]:
         """Remove and yield the waiting operations for which ``is_over`` returns True."""
-        for slot in self.slots():
+        for slot in list(self._waiting):
             tickets = self.pop(slot)
             for ticket in tickets:
                 if is_over(ticket):

@@ -53,11 +53,7 @@ from typing import TYPE_CHECKING
 from kvstore.node.backup_times import BackupTimes
 from kvstore.node.snapshots.coordinator import SnapshotCoordinator
 from kvstore.node.snapshots.participant import SnapshotParticipant
-from kvstore.wire.protocol import (
-    SnapshotQuery,
-    SnapshotReply,
-    TakeSnapshot,
-)
+from kvstore.wire.protocol import SnapshotQuery, SnapshotReply, TakeSnapshot
 
 if TYPE_CHECKING:
     from collections.abc import Callable

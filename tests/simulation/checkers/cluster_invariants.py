@@ -173,7 +173,7 @@ class ClusterInvariants:
     @staticmethod
     def _check_forwarded(machine: Machine, node: Any) -> None:
         """Check that no request waits for the answer of a node that counts as unreachable (R10)."""
-        for leader, _ in node.router._forwarded.values():
+        for leader, _ in node.router.forwarding.sent.values():
             if leader not in node.table._ctx.reachable:
                 raise Violation(f"{machine.host} waits for node {leader}, which it has given up")
 

@@ -23,6 +23,7 @@ from kvstore.cluster.scheduling.scrub import Scrub
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.loop import CoreLoop
 from kvstore.node.membership.membership import Membership
+from kvstore.node.routing.forwarding import Forwarding
 from kvstore.node.routing.router import Router
 from kvstore.node.status.lag import Lag
 from kvstore.storage.engine import Table
@@ -325,7 +326,7 @@ def router_waits_for_the_dead(patch: pytest.MonkeyPatch) -> None:
     peer_lost = Router.peer_lost
 
     def bad(router: Router, node: NodeId) -> None:
-        if not router._links.is_up(node):  # type: ignore[attr-defined]
+        if not router.forwarding._links.is_up(node):  # type: ignore[attr-defined]
             peer_lost(router, node)
 
     patch.setattr(Router, "peer_lost", bad)
@@ -337,7 +338,7 @@ def router_forwards_to_the_dead(patch: pytest.MonkeyPatch) -> None:
 
     Random faults rarely meet that tick, so `test_partitions` looks for this bug, not the search.
     """
-    patch.setattr(Router, "_withdraw_outgoing_to", lambda router, node: [])
+    patch.setattr(Forwarding, "withdraw_outgoing_to", lambda forwarding, node: [])
 
 
 @plant(Search.GENERAL)

@@ -69,7 +69,7 @@ def forwarded_to_a_dead_node(frozen_after_s: float) -> int:
         cluster.pass_time(0.05)
         busy.process.resume()
         cluster.pass_time(0.001)
-    return sum(node == frozen.id for node, _ in busy.node.router._forwarded.values())
+    return sum(node == frozen.id for node, _ in busy.node.router.forwarding.sent.values())
 
 
 @pytest.mark.long

@@ -18,7 +18,7 @@ from kvstore.cluster.operations import Code, Found, Get, Incr, Scan, Validation
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import record_version, unpack_version
 from kvstore.node import garbage_collection, watching
-from kvstore.node.routing import route_table, router
+from kvstore.node.routing import answer_limits, route_table, router, slices
 from kvstore.node.routing.pending_request import NO_ROOM
 from kvstore.node.snapshots import participant
 from kvstore.security.access import Access, refusal
@@ -99,7 +99,8 @@ def backup(cluster):
 
 
 def test_r40_any_part_of_a_request_can_be_retried_at_any_node(cluster, monkeypatch):
-    monkeypatch.setattr(router, "SLICE_OPERATIONS", 5)
+    for module in (router, slices):
+        monkeypatch.setattr(module, "SLICE_OPERATIONS", 5)
     ops = [Incr(b"counter:%d" % number, number) for number in range(24)]
     first = cluster.ask(cluster.primary, ops)
     assert [result.value for result in first] == [*range(24)]
@@ -108,7 +109,7 @@ def test_r40_any_part_of_a_request_can_be_retried_at_any_node(cluster, monkeypat
 
 
 def test_r40_a_full_answer_has_a_result_and_refuses_the_other_reads(cluster, monkeypatch):
-    monkeypatch.setattr(router, "ANSWER_BYTES_MAX", 1)
+    monkeypatch.setattr(answer_limits, "ANSWER_BYTES_MAX", 1)
     first, *others = cluster.ask(cluster.primary, [*map(Get, KEYS)])
     assert isinstance(first, Found)
     assert set(others) == {NO_ROOM}
