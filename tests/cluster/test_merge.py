@@ -210,6 +210,16 @@ def test_the_values_that_a_level_reads_count_towards_the_index(monkeypatch):
         assert bool(c.nodes[1].store.index().short_pages) == is_counted
 
 
+def test_the_values_of_a_level_without_groups_do_not_count_towards_the_index(monkeypatch):
+    """The index would save nothing here, and would slow down all later writes."""
+    monkeypatch.setattr(merge, "SHORT_PAGE_BYTES", 50_000)
+    c = with_groups(keys_per_slot=1, value=msgspec.Raw(b"\xc5\xff\xff" + bytes(65_535)))
+    op = merge_of(0, 1, 2, separator=b":", bytes_max=SCAN_PAGE_BYTES_MAX)
+    page = answer_to(c, msgspec.structs.replace(op, limit=-2, values=False))
+    assert page.keys == [b"a/00", b"a/01"]
+    assert c.nodes[1].store.index().short_pages == 0
+
+
 @pytest.mark.parametrize("has_index", [False, True])
 def test_r7_an_expired_key_does_not_hide_its_group(has_index):
     c = with_groups(keys_per_slot=1)
