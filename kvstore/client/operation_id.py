@@ -8,8 +8,7 @@ repeat.
 The puts of a `put_many` that were sent as one operation share one id, but callers retry each key
 separately. If the first key were simply put again under this id, the key log would treat the other
 keys as written too. So a shared id ends with `OF_MANY`. `kvstore.client.flows.put` then first asks
-for the outcome of the whole group, and no other operation accepts such an id. The same holds for
-the deletes of a `delete_prefix`, `OF_DELETES` and `kvstore.client.flows.delete`.
+for the outcome of the whole group, and no other operation accepts such an id.
 """
 
 from __future__ import annotations
@@ -22,9 +21,6 @@ from kvstore.errors import BadRequest
 
 OF_MANY: Final = "-many"
 """Suffix of an operation id that several keys of a `put_many` share."""
-
-OF_DELETES: Final = "-deletes"
-"""Suffix of an operation id that several keys of a `delete_prefix` share."""
 
 NUMBER_BITS: Final = 61
 """Random bits in the number of a call's first operation. Its other operations count from there."""

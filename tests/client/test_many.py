@@ -24,7 +24,6 @@ from kvstore.client.operation_id import OF_MANY, OperationId
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX, VALUE_BYTES_MAX
 from kvstore.cluster.operations import (
-    PRESENT,
     Absent,
     Atomic,
     Code,
@@ -47,7 +46,6 @@ from kvstore.errors import (
     ValueTooLarge,
     VersionConflict,
 )
-from kvstore.node.routing.bulk_traffic import SLICE_OPERATIONS
 from kvstore.wire.protocol import Request, Response, RouteQuery
 from tests.support.client_bench import NEWER, NODES, REFUSED, UNKNOWN, Bench, table
 
@@ -282,54 +280,6 @@ def test_deletes_in_the_same_slot_have_separate_ids(bench: Bench) -> None:
         bench.run(many.delete_many(bench.core, bench.time + 5, keys), *[[UNKNOWN] * 2] * 5)
     ids = {getattr(error, "operation_id", "") for error in caught.value.errors.values()}
     assert len(ids - {""}) == 2
-
-
-LISTED = [b"{k}a", b"{k}b"]
-
-
-def test_listed_keys_of_one_slot_are_deleted_by_one_operation(bench: Bench) -> None:
-    assert bench.run(many.delete_listed(bench.core, bench.time + 5, LISTED), Done(NEWER)) == 2
-    (request,) = bench.requests()
-    assert request.ops == [Atomic([Delete(key, PRESENT) for key in LISTED])]
-
-
-def test_a_node_gets_no_more_combined_deletes_at_once_than_it_takes_of_single_ones(bench):
-    keys = [b"{k}%d" % number for number in range(SLICE_OPERATIONS + 2)]
-    flow = many.delete_listed(bench.core, bench.time + 5, keys)
-    assert bench.run(flow, Done(NEWER), Done(NEWER)) == len(keys)
-    assert [len(request.ops[0].writes) for request in bench.requests()] == [SLICE_OPERATIONS, 2]
-
-
-@pytest.mark.parametrize(
-    "refusal", [Conflict(b""), Failed(Code.CORRUPT, "damaged"), Failed(Code.FORBIDDEN, "not yours")]
-)
-def test_listed_keys_are_deleted_singly_if_one_spoils_their_group(bench, refusal):
-    flow = many.delete_listed(bench.core, bench.time + 5, LISTED)
-    singly = [Deleted(NEWER, existed=False), Deleted(NEWER, existed=True)]
-    assert bench.run(flow, refusal, singly) == 1
-    assert bench.requests()[1].ops == [Delete(key) for key in LISTED]
-
-
-def test_keys_of_a_combined_delete_are_settled_one_by_one(bench: Bench) -> None:
-    with pytest.raises(PartialFailure, match="2 of 2 keys") as caught:
-        bench.run(many.delete_listed(bench.core, bench.time + 5, LISTED), *[UNKNOWN] * 5)
-    together = bench.requests()[0]
-    (id_,) = {getattr(error, "operation_id", "") for error in caught.value.errors.values()}
-
-    def delete(*script: Any) -> bool:
-        bench.sent.clear()
-        return bench.run(
-            flows.delete(bench.core, bench.time + 5, "{k}b", operation_id=id_), *script
-        )
-
-    assert delete(Done(NEWER)) is True
-    assert [request.number for request in bench.requests()] == [together.number]
-    assert delete(Conflict(b""), Deleted(NEWER, existed=False)) is False
-    anew = bench.requests()[1]
-    assert (anew.ops, anew.number > together.number) == ([Delete(b"{k}b")], True)
-    with pytest.raises(OutcomeUnknown) as still:
-        delete(*[UNKNOWN] * 5)
-    assert still.value.operation_id == id_
 
 
 def test_a_key_given_as_text_and_as_bytes_gets_its_last_value(bench: Bench) -> None:

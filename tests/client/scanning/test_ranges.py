@@ -10,7 +10,6 @@ from kvstore.client import LargeValue
 from kvstore.client.scanning.walk import PAGE_KEYS
 from kvstore.cluster.limits import EXPIRY_PAGE_KEYS_MAX
 from kvstore.errors import BadRequest
-from kvstore.recipes.aio.line import sequence_of
 from tests.support.blocking import Blocking
 from tests.support.waiting import wait_for
 
@@ -77,13 +76,6 @@ def test_more_keys_than_a_page_are_listed_counted_and_deleted(db):
     assert (db.count("{many}"), db.count("{many")) == (len(keys), len(keys) + 1)
     assert db.delete_prefix("{many") == len(keys) + 1
     assert (db.delete_prefix("{many"), db.count("{man")) == (0, 2)
-
-
-def test_the_keys_of_a_prefix_in_one_slot_are_deleted_by_one_write(db):
-    before = db.put("{one}", 0)
-    db.put_many({f"{{one}}:{number}": 1 for number in range(50)})
-    assert db.delete_prefix("{one}:") == 50
-    assert sequence_of(db.put("{one}", 0)) == sequence_of(before) + 3
 
 
 def test_keys_of_all_slots_are_counted_and_deleted(db):
