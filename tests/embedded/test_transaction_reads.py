@@ -44,3 +44,11 @@ def test_a_dropped_store_closes_without_the_cycle_collector(tmp_path):
         kvstore.open(tmp_path).close()
     finally:
         gc.enable()
+
+
+def test_get_many_of_thousands_of_keys_needs_no_request(monkeypatch):
+    values = {f"key{number}": number for number in range(0, 2_500, 100)}
+    with kvstore.open(":memory:", timeout=WAIT_S) as db:
+        db.put_many(values)
+        monkeypatch.setattr(db._driver.transport, "exchange", None)
+        assert db.get_many(f"key{number}" for number in range(2_500)) == values
