@@ -23,7 +23,7 @@ from fsspec.tests.abstract import (
     AbstractPutTests,
 )
 
-from kvstore import BadRequest, ClientClosed, ValueTooLarge, VersionConflict
+from kvstore import BadRequest, ClientClosed, ValueTooLarge, VersionConflict, WrongType
 from kvstore.client.scanning import file_listing
 from kvstore.cluster.large_values import PART_BYTES, SIZE_BYTES_MAX
 from kvstore.cluster.records import HEAD_BYTES_MAX
@@ -379,3 +379,36 @@ def test_a_key_does_not_lead_out_of_the_folder_of_a_download(url: str, tmp_path:
     files.get_file("download/../outside", str(tmp_path / "named"))
     assert (tmp_path / "named").read_bytes() == b"1"
     files.rm_file("download/../outside")
+
+
+def test_many_small_files_take_few_requests(
+    fs: KVFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    contents = {f"set/{number % 2}/{number}": bytes(number) for number in range(40)}
+    opened, usual = [], type(fs.client).open
+    monkeypatch.setattr(
+        type(fs.client),
+        "open",
+        lambda *given, **more: opened.append(given[1]) or usual(*given, **more),
+    )
+    fs.pipe(contents)
+    assert fs.cat([*contents]) == contents
+    assert fs.cat_ranges([*contents], 0, 3) == [content[:3] for content in contents.values()]
+    fs.get("set/", f"{tmp_path}/", recursive=True)
+    fs.put(f"{tmp_path}/", "copy/set/", recursive=True, callback=(progress := fsspec.Callback()))
+    assert fs.cat("copy/set/*/*") == {f"copy/{name}": each for name, each in contents.items()}
+    assert progress.value == progress.size
+    assert opened == []
+
+
+def test_each_of_many_files_has_its_own_content_or_error(fs: KVFileSystem) -> None:
+    contents = {"a": b"a", "large": bytes(PART_BYTES + 1), "view": memoryview(b"v"), "z": b""}
+    fs.pipe(contents)
+    fs.client.put("number", 1)
+    names = [*contents, "missing", "number"]
+    assert fs.cat(names, on_error="omit") == contents
+    found = fs.cat(names, on_error="return", start=-1)
+    assert (type(found["missing"]), type(found["number"])) == (FileNotFoundError, WrongType)
+    assert found["large"] == b"\0"
+    with pytest.raises(FileNotFoundError):
+        fs.cat(names)

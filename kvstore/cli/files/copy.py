@@ -12,6 +12,7 @@ from kvstore.cli.files.transfer import OldParts, TransferBar, download, upload
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options, connect
 from kvstore.cli.text import key_argument
+from kvstore.client.small_files import SmallWrites, open_ahead
 from kvstore.common.store_paths import PREFIX, check_names_no_cluster, key_of
 from kvstore.errors import BadRequest
 from kvstore.models.files import files_below
@@ -56,13 +57,19 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
         if to_key:
             if target.startswith(PREFIX):  # kv:KEY cannot be mistaken for an address
                 check_names_no_cluster(named, client._core.table.seeds)
+            small = SmallWrites(client)
             for path, key in _files(Path(source), named, left_out):
-                upload(client, path, key_argument(key), bar)
+                if (size := small.add_file(key_argument(key), path)) is None:
+                    upload(client, path, key_argument(key), bar)
+                else:
+                    bar.begin(path.name, size, size)
                 count += 1
+            small.flush()
         else:
             old_parts = OldParts()
             is_caseless = cache(ignores_case)  # it creates a file
-            for key, path in _keys(client, named, Path(target), recursive=recursive):
+            files = _keys(client, named, Path(target), recursive=recursive)
+            for key, path, opened in open_ahead(client, files):
                 _make_folder(path.parent, key)
                 if recursive and is_caseless(path.parent):
                     other = written.setdefault(str(path).casefold(), key)
@@ -71,7 +78,7 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
                             f"{other!r} and {key!r} would be the same file on this disk"
                         )
                 try:
-                    download(client, key_argument(key), path, bar, old_parts)
+                    download(client, key_argument(key), path, bar, old_parts, opened)
                 except FileNotFoundError:
                     click.echo(f"kvstore: there is no key {key!r}", err=True)
                     return ExitStatus.NOT_FOUND

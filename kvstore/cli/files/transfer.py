@@ -33,7 +33,7 @@ from kvstore.system.files import cache_folder
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from kvstore.client import Client
+    from kvstore.client import Client, ValueReader
     from kvstore.client.flows import Ttl
     from kvstore.client.outcomes import Entry
 
@@ -160,16 +160,17 @@ def download(
     path: Path,
     bar: TransferBar,
     old_parts: OldParts | None = None,
+    opened: ValueReader | None = None,
 ) -> int:
     """Write the bytes of a key into a file; return how many there are.
 
-    The downloads of one command share ``old_parts``.
+    The downloads of one command share ``old_parts``. ``opened`` is the key, if it is already open.
 
     Raises:
         FileNotFoundError: there is no such key.
         BadRequest: the file cannot be written.
     """
-    with client.open(key, "rb") as source:
+    with opened or client.open(key, "rb") as source:
         size = source.seek(0, os.SEEK_END)
         try:
             file = regular_file(path)
