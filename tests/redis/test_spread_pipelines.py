@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 from redis.exceptions import ResponseError
@@ -158,8 +159,8 @@ async def test_writes_share_a_commit_and_wake_blocked_commands(gateways, port, d
 async def test_writes_with_an_unknown_outcome_are_not_repeated(db, store, monkeypatch):
     commit = store.commit_across_slots
 
-    async def lose_the_reply(writes):
-        await commit(writes)
+    async def lose_the_reply(*arguments):
+        await commit(*arguments)
         raise OutcomeUnknown("no reply", operation_id="")
 
     monkeypatch.setattr(store, "commit_across_slots", lose_the_reply)
@@ -173,11 +174,11 @@ async def test_contended_keys_are_left_to_group_commit(gateways, port, db, store
     batches = []
     may_commit = asyncio.Event()
 
-    async def hold_the_first(writes):
+    async def hold_the_first(writes, timeout_s):
         batches.append(writes)
         if len(batches) == 1:
             await may_commit.wait()
-        return await commit(writes)
+        return await commit(writes, timeout_s)
 
     monkeypatch.setattr(store, "commit_across_slots", hold_the_first)
     counts = [f"INCR count:{number}" for number in range(8)]
@@ -211,3 +212,14 @@ async def test_a_pipeline_removes_the_pages_of_a_deleted_collection(db, store):
     async with asyncio.timeout(60):  # much less than the time between two sweeps
         while await store.keys(owners):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
+
+
+async def test_deletes_do_not_wait_for_room_on_a_full_disk(gateways, db, store, monkeypatch):
+    """The first batch across slots needs room, to record that the cluster uses transactions."""
+    (site,) = gateways.cluster.sites
+    set_full = site.node.table.set_full
+    set_full(full=True, spare_bytes=0)
+    monkeypatch.setattr(site.node.table, "set_full", lambda **_: None)
+    began = time.monotonic()
+    assert await replies_to(db, [f"DEL {name}" for name in NAMES]) == [1] * 12
+    assert time.monotonic() - began < 5

@@ -40,7 +40,7 @@ JOINT_KEYS_MAX: Final = 250
 """Limit on the keys of a joint read or write. A batch across slots has room for 4 records each."""
 
 SHORTCUT_S_MAX: Final = 1.0
-"""How long pipelined commands wait for a step of their joint read."""
+"""How long pipelined commands wait for a step of their joint read or write."""
 
 
 async def read_in_order(database: Database, run: Commands, names: list[bytes]) -> list[Any] | None:

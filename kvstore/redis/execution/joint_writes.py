@@ -59,7 +59,7 @@ async def _write(store: Store, run: Commands, tags: dict[bytes, bytes]) -> list[
             if tx.pages or tx.owners or dropped_collections(tx, cache.heads):
                 return None
             writes = await _batch_of(store, tx, tags)
-            if not writes or await store.commit_across_slots(writes):
+            if not writes or await store.commit_across_slots(writes, SHORTCUT_S_MAX):
                 return answers
     except OutcomeUnknown:
         raise
