@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.transactions.host import Host
 
 _FIBONACCI_MULTIPLIER = 0x9E3779B9
-"""Scatters consecutive numbers. With plain turns, two steps that are repeated together through two
+"""Scatters consecutive numbers. With round-robin, two steps that are repeated together through two
 relays would each get the same relay every time."""
 
 

@@ -71,10 +71,10 @@ class HandshakeQueue:
         Raises:
             ConnectionResetError: the client has disconnected meanwhile.
         """
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting.append((sock, turn))
+        permit = asyncio.get_running_loop().create_future()
+        self._waiting.append((sock, permit))
         self._start_next()
-        await turn
+        await permit
 
     def record(self, transport: asyncio.BaseTransport) -> None:
         """Update the estimated cost with that of a connection's completed handshake."""
@@ -85,16 +85,16 @@ class HandshakeQueue:
     def _start_next(self) -> None:
         """Start handshakes until the budget is spent: at least one, whatever it costs."""
         while self._waiting and self._spent_s < BUDGET_S:
-            sock, turn = self._waiting.popleft()
-            if turn.cancelled():
+            sock, permit = self._waiting.popleft()
+            if permit.cancelled():
                 continue
             if has_left(sock):
-                turn.set_exception(ConnectionResetError())
+                permit.set_exception(ConnectionResetError())
                 continue
             if not self._spent_s:
                 asyncio.get_running_loop().call_soon(self._renew_budget)
             self._spent_s += self._cost_s
-            turn.set_result(None)
+            permit.set_result(None)
 
     def _renew_budget(self) -> None:
         self._spent_s = 0.0

@@ -22,7 +22,7 @@ from kvstore.system.forks import after_fork_in_child
 READ_PAUSE_S: Final = 0.000_05
 """How long a single reader sleeps."""
 
-TURN_S: Final = 0.000_2
+PAUSE_PER_READER_S: Final = 0.000_2
 """Added to a pause for each reader that is already pausing. Otherwise many readers would all be
 waiting for the GIL again, and the store's thread would rarely be the one to get it."""
 
@@ -91,11 +91,11 @@ class ReadPauses:
 
     def _pause(self, now: float) -> None:
         caller = threading.get_ident()
-        turns_s = len(self._paused) * TURN_S
-        self._reader.pause_at = now + turns_s + READ_PAUSE_INTERVAL_S
+        extra_s = len(self._paused) * PAUSE_PER_READER_S
+        self._reader.pause_at = now + extra_s + READ_PAUSE_INTERVAL_S
         try:
             self._paused.add(caller)
-            time.sleep(turns_s + READ_PAUSE_S)
+            time.sleep(extra_s + READ_PAUSE_S)
         finally:
             self._paused.discard(caller)
 

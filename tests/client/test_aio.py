@@ -124,7 +124,7 @@ async def test_tasks_share_one_connection_a_node(cluster: FakeCluster, db: Async
     assert cluster.route_queries <= 3, "the same"
 
 
-async def test_a_call_that_waits_for_its_turn_ends_in_time_and_sends_nothing_later() -> None:
+async def test_a_call_that_waits_for_a_permit_ends_in_time_and_sends_nothing_later() -> None:
     with FakeCluster(1) as fake:
         transport = StreamTransport(connect_timeout=1, in_flight_max=1)
         async with AsyncClient(ClientCore(fake.addresses), transport, timeout=5) as db:
@@ -138,11 +138,11 @@ async def test_a_call_that_waits_for_its_turn_ends_in_time_and_sends_nothing_lat
             with pytest.raises(DeadlineExceeded):
                 await slow
             fake.rule = None
-            assert await db.get("k") is None, "its turn is free again"
+            assert await db.get("k") is None, "its permit is free again"
             assert all(isinstance(noted.request.ops[0], Get) for noted in fake.requests)
 
 
-async def test_a_request_that_waited_for_its_turn_leaves_the_node_its_full_time() -> None:
+async def test_a_request_that_waited_for_a_permit_leaves_the_node_its_full_time() -> None:
     def get(frame_id: int) -> list[Send]:
         ops: list[Operation] = [Get(b"k", False)]
         return [Send(fake.addresses[0], Request(frame_id, 7, 1, False, 600_000, 0, ops, []))]
@@ -155,7 +155,7 @@ async def test_a_request_that_waited_for_its_turn_leaves_the_node_its_full_time(
         first = asyncio.create_task(transport.exchange(get(1), attempt_ends))
         await until(lambda: fake.requests, "the node has the first request")
         second = asyncio.create_task(transport.exchange(get(2), attempt_ends))
-        await asyncio.sleep(0)  # it waits for its turn
+        await asyncio.sleep(0)  # it waits for a permit
         clock[0] += 100
         first.cancel()
         (answered,) = await second

@@ -35,15 +35,15 @@ async def test_an_iteration_starts_as_many_handshakes_as_fit_its_budget(
     monkeypatch.setattr(handshakes, "time", SimpleNamespace(thread_time=lambda: next(clock)))
     monkeypatch.setattr(handshakes, "_SMOOTHING", 1)
     loop = asyncio.get_running_loop()
-    turn, begun = 0, []
+    iteration, begun = 0, []
 
     def count():
-        nonlocal turn
-        turn += 1
+        nonlocal iteration
+        iteration += 1
         loop.call_soon(count)
 
     def make():
-        begun.append(turn)
+        begun.append(iteration)
         return asyncio.Protocol()
 
     sock = socket.create_server(("127.0.0.1", 0))

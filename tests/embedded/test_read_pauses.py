@@ -14,9 +14,9 @@ from kvstore.embedded import read_pauses, transport
 from kvstore.embedded.read_pauses import (
     AFTER_USE_S,
     AFTER_WRITE_S,
+    PAUSE_PER_READER_S,
     READ_PAUSE_INTERVAL_S,
     READ_PAUSE_S,
-    TURN_S,
 )
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -80,7 +80,7 @@ def test_pages_pause_while_another_thread_uses_the_store(db, pauses_in):
     assert pauses_in(db.count) == [READ_PAUSE_S]
     assert pauses_in(db.get) == []
     transport.pauses._paused.update((-1, -2))
-    assert pauses_in(db.count) == [READ_PAUSE_S + 2 * TURN_S]
+    assert pauses_in(db.count) == [READ_PAUSE_S + 2 * PAUSE_PER_READER_S]
     assert pauses_in(db.count, after_s=2 * AFTER_USE_S) == []
 
 

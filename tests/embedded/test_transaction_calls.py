@@ -6,10 +6,10 @@ The store's thread is left out, because its timers make the count depend on the 
 import pytest
 
 import kvstore
-from tests.client.test_calls_per_request import TURNS, Profile
+from tests.client.test_calls_per_request import REPEATS, Profile
 from tests.support.waiting import WAIT_S
 
-ACCOUNTS = [f"account:{number}" for number in range(5 * TURNS)]
+ACCOUNTS = [f"account:{number}" for number in range(5 * REPEATS)]
 
 
 def five_gets(tx, accounts):
@@ -32,7 +32,7 @@ def test_a_transaction_in_one_slot_makes_few_calls(tmp_path, function, calls_max
         for _ in range(5):  # on a busy machine a request may be repeated
             accounts = iter(ACCOUNTS)
             with Profile() as profile:
-                for _ in range(TURNS):
+                for _ in range(REPEATS):
                     db.transact(lambda tx, accounts=accounts: function(tx, accounts))
             profiles.append(profile)
     least = min(profiles, key=lambda profile: profile.calls)

@@ -1,4 +1,4 @@
-"""A connection writes a single frame at once, and several frames of a turn together."""
+"""A connection writes a single frame at once, and several frames of an iteration together."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def opened() -> tuple[Connection, Socket]:
     return connection, socket
 
 
-async def turn() -> None:
+async def next_iteration() -> None:
     await asyncio.sleep(0)
     await asyncio.sleep(0)
 
@@ -86,11 +86,11 @@ async def test_several_frames_are_written_together_at_the_end_of_the_iteration(
         connection.send_bytes_soon(encode_frame(frame))
     assert not socket.writes
     assert connection.unsent_bytes == sum(map(len, BYTES[:3]))
-    await turn()
+    await next_iteration()
     assert socket.writes == [b"".join(BYTES[:3])]
     assert connection.unsent_bytes == 0
     connection.send_bytes_soon(encode_frame(FRAMES[3]))
-    await turn()
+    await next_iteration()
     assert socket.writes[1:] == [BYTES[3]]
     assert connection.sent_bytes == sum(map(len, BYTES[:4]))
 
@@ -100,7 +100,7 @@ async def test_frames_keep_their_order(opened: tuple[Connection, Socket]) -> Non
     connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.send(FRAMES[1])
     connection.send_bytes_soon(encode_frame(FRAMES[2]))
-    await turn()
+    await next_iteration()
     assert b"".join(socket.writes) == b"".join(BYTES[:3])
 
 
@@ -109,7 +109,7 @@ async def test_a_large_frame_keeps_its_place(opened: tuple[Connection, Socket]) 
     connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.send_pieces([BYTES[1][:7], BYTES[1][7:]])
     connection.send_bytes_soon(encode_frame(FRAMES[2]))
-    await turn()
+    await next_iteration()
     assert b"".join(socket.writes) == b"".join(BYTES[:3])
     assert connection.sent_bytes == sum(map(len, BYTES[:3]))
 
@@ -118,7 +118,7 @@ async def test_frames_over_a_size_are_written_at_once(opened: tuple[Connection, 
     connection, socket = opened
     connection.send_bytes_soon(encode_frame(TopologyDocument(bytes(COLLECTED_BYTES_MAX))))
     assert len(socket.writes) == 1
-    await turn()
+    await next_iteration()
     assert len(socket.writes) == 1
 
 
@@ -131,7 +131,7 @@ async def test_gathered_frames_are_written_before_a_close(
     assert b"".join(socket.writes) == b"".join(BYTES[:2])
     assert socket.end == "closed"
     connection.send_bytes_soon(encode_frame(FRAMES[2]))
-    await turn()
+    await next_iteration()
     assert len(socket.writes) <= 2
 
 
@@ -142,7 +142,7 @@ async def test_gathered_frames_are_dropped_with_a_broken_connection(
     connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.abort("it broke")
     connection.connection_lost(None)
-    await turn()
+    await next_iteration()
     assert not socket.writes
     assert connection.unsent_bytes == 0
 
@@ -196,5 +196,5 @@ async def test_a_client_that_does_not_read_large_answers_is_paused() -> None:
         connection.send_pieces([b"head", bytes(8 * WRITE_PAUSE_BYTES), b"tail"])
         is_paused = connection.is_paused
         connection.abort("done")
-        await turn()
+        await next_iteration()
     assert is_paused

@@ -3,7 +3,7 @@
 Virtual time (`virtual_time`) reaches only the thread of one event loop. The blocking client, the
 embedded store and the recipes use several threads. For them, the clocks of the module `time` run at
 real speed, but only while a background thread keeps ticking. A pause of the process, or a long wait
-for a CPU, counts as one short step. So a timeout of 0.3 s lasts for at least 30 turns of the
+for a CPU, counts as one short step. So a timeout of 0.3 s lasts for at least 30 passes of the
 scheduler, however busy the machine is.
 
 The kernel, uvloop and child processes keep the real time. A wait in the kernel may thus end before

@@ -5,7 +5,7 @@ large values, carried out at once, would stop everything else for a second: smal
 answers to the failure detector. So a request is cut into slices, and each event loop iteration
 carries out one slice of one request, in round-robin order.
 
-Reads that share a slow disk equally all finish late, or all time out. So after each turn of a read
+Reads that share a slow disk equally all finish late, or all time out. So after each slice of a read
 that waits for the disk, `EXTRA_SLICES` slices go to the request that has the least left to do. Age
 would not serve: a sorted page takes several requests and retries, which the node cannot relate.
 
@@ -45,9 +45,9 @@ The operation that reaches the limit is the last of its slice.
 """
 
 EXTRA_SLICES: Final = 3
-"""Slices for the shortest request after a turn that has waited for the disk.
+"""Slices for the shortest request after a slice that has waited for the disk.
 
-Every other request keeps a quarter of its turns, so none starves.
+Every other request keeps a quarter of its slices, so none starves.
 """
 
 TARGET_MS: Final = 25
@@ -215,7 +215,7 @@ class BulkQueue:
         self._wake = wake
         self._slot_count = slot_count
         self._extra_slices = 0
-        """The slices that the shortest request still gets before the next turn."""
+        """The slices that the shortest request still gets before the round-robin goes on."""
         self._has_run_slice = False
         """Whether `begin` has carried out the slice of this event loop iteration."""
         self.waiting: deque[PendingRequest] = deque()

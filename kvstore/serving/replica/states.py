@@ -432,7 +432,7 @@ class StateMachine:
                 self.downloading = self.wanted
                 self.reason = "downloading"
             case State.LOCKING if self.needs_lock:
-                self.reason = "waiting for its turn"
+                self.reason = "waiting for the rollout lock"
             case State.STARTING if not self.is_external:
                 self.reason = "starting"
             case State.SERVING:

@@ -185,7 +185,7 @@ def test_one_replica_serves_when_a_promotion_interrupts_another(service, tmp_pat
         (folder / "held").touch()
         registry.promote(service.name, number)
         wait_for((folder / "begun").exists, "an engine starts")
-        expected = [(0, number, "starting"), (1, number, "waiting for its turn")]
+        expected = [(0, number, "starting"), (1, number, "waiting for the rollout lock")]
         wait_for(lambda: states() == expected, "the other replica serves")  # noqa: B023
     (folder / "held").unlink()
     assert "2 replicas serve" in service.run("promote", 3, "--wait").stderr

@@ -35,25 +35,25 @@ def filled_cluster() -> CalmCluster:
     return cluster
 
 
-def get(db: AsyncClient, turn: int) -> Coroutine[Any, Any, Any]:
-    return db.get(KEYS[turn])
+def get(db: AsyncClient, repeat: int) -> Coroutine[Any, Any, Any]:
+    return db.get(KEYS[repeat])
 
 
-def put(db: AsyncClient, turn: int) -> Coroutine[Any, Any, Any]:
-    return db.put(KEYS[turn], VALUE)
+def put(db: AsyncClient, repeat: int) -> Coroutine[Any, Any, Any]:
+    return db.put(KEYS[repeat], VALUE)
 
 
-def get_many(db: AsyncClient, turn: int) -> Coroutine[Any, Any, Any]:
-    return db.get_many(KEYS[turn * MANY :][:MANY])
+def get_many(db: AsyncClient, repeat: int) -> Coroutine[Any, Any, Any]:
+    return db.get_many(KEYS[repeat * MANY :][:MANY])
 
 
-def put_many(db: AsyncClient, turn: int) -> Coroutine[Any, Any, Any]:
-    return db.put_many(dict.fromkeys(KEYS[turn * MANY :][:MANY], VALUE))
+def put_many(db: AsyncClient, repeat: int) -> Coroutine[Any, Any, Any]:
+    return db.put_many(dict.fromkeys(KEYS[repeat * MANY :][:MANY], VALUE))
 
 
-async def put_and_delete_many(db: AsyncClient, turn: int) -> None:
-    await put_many(db, turn)
-    await db.delete_many(KEYS[turn * MANY :][:MANY])
+async def put_and_delete_many(db: AsyncClient, repeat: int) -> None:
+    await put_many(db, repeat)
+    await db.delete_many(KEYS[repeat * MANY :][:MANY])
 
 
 @pytest.mark.parametrize(
@@ -74,17 +74,17 @@ def test_an_operation_makes_few_calls(
     client_max: float,
 ) -> None:
     """Of all nodes together and of the client, for each key."""
-    db, turns = cluster.caller.client, 20
+    db, repeats = cluster.caller.client, 20
 
     async def work() -> None:
-        for turn in range(turns):
-            await operation(db, turn)
+        for repeat in range(repeats):
+            await operation(db, repeat)
 
     cluster.call(work())  # the client learns where the slots are
     # The least of eight: a probe or an expiry may fall into any of them.
     calls = min(count_calls(lambda: cluster.call(work())) for _ in range(8))
-    assert calls.nodes / turns / keys <= nodes_max, calls.most
-    assert calls.client / turns / keys <= client_max, calls.most
+    assert calls.nodes / repeats / keys <= nodes_max, calls.most
+    assert calls.client / repeats / keys <= client_max, calls.most
 
 
 def test_no_code_of_transactions_across_slots_runs_unless_they_are_used(

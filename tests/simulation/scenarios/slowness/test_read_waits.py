@@ -128,9 +128,9 @@ def test_a_long_replay_of_few_slots_lets_later_replays_run(slots):
     assert short_s < long_s / 2
 
 
-def test_a_replay_keeps_its_new_place_after_a_turn():
-    two_turns_s, *_, last_s = replay_times_s([LONG[:20]], *[[SHORT]] * 5)
-    assert two_turns_s < last_s
+def test_a_replay_keeps_its_new_place_after_a_quantum():
+    two_quanta_s, *_, last_s = replay_times_s([LONG[:20]], *[[SHORT]] * 5)
+    assert two_quanta_s < last_s
 
 
 def worlds_with_read_waits(seeds):

@@ -11,7 +11,7 @@ from kvstore.cluster.operations import Code, Failed
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.http import HttpSettings, spool
 from kvstore.http.forms import JSON, MSGPACK, dump, dump_list
-from kvstore.http.listing import VALUES_TURN_BYTES
+from kvstore.http.listing import VALUES_RESERVATION_BYTES
 from kvstore.node.routing.router import slot_for
 from kvstore.security.access import EVERYTHING
 from tests.support.fake_node import FakeNode, SlowNode
@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
-TWO_TURNS = HttpSettings(turns_bytes_max=2 * VALUES_TURN_BYTES)
+TWO_RESERVATIONS = HttpSettings(reserved_bytes_max=2 * VALUES_RESERVATION_BYTES)
 
 
 def listing(http, tag, timeout=30, more=""):
@@ -78,70 +78,70 @@ class StoppedSlotNode(FakeNode):
 @pytest.mark.parametrize("ask", [listing, snapshot])
 async def test_requests_beyond_the_budget_wait_and_get_429_before_their_deadline(ask):
     node = SlowNode()
-    async with serving(node, TWO_TURNS) as http:
-        turns = http.app.context.turns
+    async with serving(node, TWO_RESERVATIONS) as http:
+        reservations = http.app.context.reservations
         waiting = [asyncio.create_task(ask(http, "a")) for _ in range(3)]
-        await until(lambda: turns.requests == 3, "all have arrived")
+        await until(lambda: reservations.requests == 3, "all have arrived")
         assert (await ask(http, "a", timeout=0.1)).problem == "overloaded"
-        assert len(turns._running) == 2
+        assert len(reservations._running) == 2
         node.go_on.set()
         assert [(await each).status for each in waiting] == [200] * 3
-        assert turns.has_room(VALUES_TURN_BYTES)
+        assert reservations.has_room(VALUES_RESERVATION_BYTES)
 
 
 async def test_batches_without_gets_reserve_memory_only_for_their_bodies():
     node = SlowNode()
-    async with serving(node, TWO_TURNS) as http:
-        turns = http.app.context.turns
+    async with serving(node, TWO_RESERVATIONS) as http:
+        reservations = http.app.context.reservations
         waiting = [asyncio.create_task(writing(http, "a")) for _ in range(30)]
-        await until(lambda: len(turns._running) == 30, "all run at once")
+        await until(lambda: len(reservations._running) == 30, "all run at once")
         node.go_on.set()
         assert [(await each).status for each in waiting] == [200] * 30
-        assert turns.has_room(2 * VALUES_TURN_BYTES)
+        assert reservations.has_room(2 * VALUES_RESERVATION_BYTES)
 
 
-async def test_short_batches_of_gets_begin_in_small_turns_when_turns_are_scarce():
+async def test_short_batches_of_gets_begin_with_small_reservations_when_memory_is_scarce():
     node = SlowNode()
-    async with serving(node, TWO_TURNS) as http:
-        turns = http.app.context.turns
+    async with serving(node, TWO_RESERVATIONS) as http:
+        reservations = http.app.context.reservations
         waiting = [asyncio.create_task(reading(http, "a")) for _ in range(8)]
-        await until(lambda: turns.requests == 8, "all have arrived")
-        running_turns = len(turns._running)
+        await until(lambda: reservations.requests == 8, "all have arrived")
+        running_reservations = len(reservations._running)
         late = await reading(http, "a", timeout=0.1)
         node.go_on.set()
-        assert (running_turns, late.problem) == (6, "overloaded")
+        assert (running_reservations, late.problem) == (6, "overloaded")
         assert [(await each).status for each in waiting] == [200] * 8
 
 
-@pytest.mark.parametrize("gets_a_turn", [True, False])
-async def test_a_batch_that_overflows_its_small_turn_repeats_only_its_gets(
-    monkeypatch, gets_a_turn
+@pytest.mark.parametrize("gets_a_reservation", [True, False])
+async def test_a_batch_that_overflows_its_small_reservation_repeats_only_its_gets(
+    monkeypatch, gets_a_reservation
 ):
     monkeypatch.setattr("kvstore.http.batch.TRIAL_ANSWER_BYTES", 1_000)
-    async with running() as site, serving(view=site.node, settings=TWO_TURNS) as http:
+    async with running() as site, serving(view=site.node, settings=TWO_RESERVATIONS) as http:
         await batch(http, [each | {"op": "put", "value": "x" * 600} for each in gets("a")])
-        turns = http.app.context.turns
+        reservations = http.app.context.reservations
         others_end = asyncio.Event()
         others = [
-            asyncio.create_task(turns.run(lambda _: others_end.wait(), 10 << 20, inf))
+            asyncio.create_task(reservations.run(lambda _: others_end.wait(), 10 << 20, inf))
             for _ in range(2)
         ]
-        await until(lambda: turns.requests == 2, "no room is left for a full turn")
+        await until(lambda: reservations.requests == 2, "no room is left for a full reservation")
         asking = asyncio.create_task(batch(http, [*gets("a"), {"op": "incr", "key": "n"}], 5))
-        await until(lambda: turns._queue, "the gets wait for a full turn")
-        if not gets_a_turn:
+        await until(lambda: reservations._queue, "the gets wait for a full reservation")
+        if not gets_a_reservation:
             await asking
         others_end.set()
         await asyncio.gather(*others)
         *read, counted = json.loads((await asking).body)["results"]
         assert (counted["status"], counted["value"]) == (200, 1)
-        expected = (200, "x" * 600) if gets_a_turn else (429, None)
+        expected = (200, "x" * 600) if gets_a_reservation else (429, None)
         assert [(each["status"], each.get("value")) for each in read] == [expected] * 10
 
 
 async def test_gets_are_not_repeated_after_their_batch_has_deleted_their_keys(monkeypatch):
     monkeypatch.setattr("kvstore.http.batch.TRIAL_ANSWER_BYTES", 1_000)
-    async with running() as site, serving(view=site.node, settings=TWO_TURNS) as http:
+    async with running() as site, serving(view=site.node, settings=TWO_RESERVATIONS) as http:
 
         async def take(tag):
             answer = await batch(http, gets(tag) + [each | {"op": "delete"} for each in gets(tag)])
@@ -152,23 +152,23 @@ async def test_gets_are_not_repeated_after_their_batch_has_deleted_their_keys(mo
         assert await asyncio.gather(*map(take, "abcdef")) == [["x" * 600] * 10] * 6
 
 
-async def test_callers_that_leave_give_up_their_turns():
-    async with serving(SlowNode(), TWO_TURNS) as http:
-        turns = http.app.context.turns
+async def test_callers_that_leave_give_up_their_reservations():
+    async with serving(SlowNode(), TWO_RESERVATIONS) as http:
+        reservations = http.app.context.reservations
         waiting = [asyncio.create_task(listing(http, "a")) for _ in range(3)]
-        await until(lambda: turns.requests == 3, "all have arrived")
+        await until(lambda: reservations.requests == 3, "all have arrived")
         for each in waiting:
             each.cancel()
-        await until(lambda: not turns.requests, "all have left")
-        assert turns.has_room(VALUES_TURN_BYTES)
+        await until(lambda: not reservations.requests, "all have left")
+        assert reservations.has_room(VALUES_RESERVATION_BYTES)
 
 
 @each_request
 async def test_requests_for_a_stopped_slot_block_no_others_and_end_when_it_serves(ask):
     node = StoppedSlotNode()
-    async with serving(node, TWO_TURNS) as http:
+    async with serving(node, TWO_RESERVATIONS) as http:
         waiting = [asyncio.create_task(ask(http, "stopped")) for _ in range(8)]
-        await until(lambda: http.app.context.turns.requests == 8, "all have arrived")
+        await until(lambda: http.app.context.reservations.requests == 8, "all have arrived")
         assert (await ask(http, "healthy", timeout=3)).status == 200
         assert not any(each.done() for each in waiting)
         node.serves.set()
@@ -179,7 +179,7 @@ async def test_requests_for_a_stopped_slot_block_no_others_and_end_when_it_serve
 
 
 async def test_batches_that_have_waited_for_a_stopped_slot_still_serve_their_other_keys():
-    async with serving(StoppedSlotNode(), TWO_TURNS) as http:
+    async with serving(StoppedSlotNode(), TWO_RESERVATIONS) as http:
         operations = [*gets("stopped"), {"op": "incr", "key": "{healthy}n"}]
         answers = await asyncio.gather(*[batch(http, operations, timeout=5) for _ in range(8)])
         results = [answer.json["results"] for answer in answers]
@@ -189,29 +189,29 @@ async def test_batches_that_have_waited_for_a_stopped_slot_still_serve_their_oth
 
 @pytest.mark.parametrize("ordered", [0, 1])
 async def test_listings_of_a_slot_that_stays_stopped_say_so(ordered):
-    async with serving(StoppedSlotNode(), TWO_TURNS) as http:
+    async with serving(StoppedSlotNode(), TWO_RESERVATIONS) as http:
         asked = [listing(http, "stopped", 5, f"&ordered={ordered}") for _ in range(8)]
         assert {answer.problem for answer in await asyncio.gather(*asked)} == {"unavailable"}
 
 
-async def test_the_repeat_of_a_write_with_an_unknown_outcome_needs_no_turn():
+async def test_the_repeat_of_a_write_with_an_unknown_outcome_needs_no_reservation():
     node = StoppedSlotNode()
-    async with serving(node, TWO_TURNS) as http:
+    async with serving(node, TWO_RESERVATIONS) as http:
         operations = [{"op": "put", "key": "{healthy}w", "value": "x" * 20_000}]
         stopped = node.fail
         node.fail = lambda _: Failed(Code.UNKNOWN, "lost")
         (unknown,) = (await batch(http, operations, 0.1)).json["results"]
         node.fail = stopped
         holders = asyncio.gather(listing(http, "stopped"), listing(http, "stopped"))
-        await until(lambda: http.app.context.turns.requests == 2, "the turns are taken")
+        await until(lambda: http.app.context.reservations.requests == 2, "the budget is used up")
         answer = await batch(http, operations, 0.1, Idempotency_Key=unknown["operation_id"])
         assert answer.json["results"][0]["status"] == 200
         node.serves.set()
         await holders
 
 
-async def test_a_client_that_neither_sends_nor_reads_holds_no_turn():
-    async with serving(settings=TWO_TURNS) as http, AsyncExitStack() as stack:
+async def test_a_client_that_neither_sends_nor_reads_holds_no_reservation():
+    async with serving(settings=TWO_RESERVATIONS) as http, AsyncExitStack() as stack:
         for number in range(3):
             await http.ask("PUT", f"/v1/kv/%7Ba%7D{number}", bytes(1_000_000))
         for _ in range(2):
@@ -224,7 +224,7 @@ async def test_a_client_that_neither_sends_nor_reads_holds_no_turn():
         )
         connections = http.runner._connections
         await until(lambda: sum(each.writing_paused for each in connections) == 2, "both wait")
-        assert not http.app.context.turns.requests
+        assert not http.app.context.reservations.requests
         assert (await listing(http, "b", timeout=0.1)).status == 200
 
 
