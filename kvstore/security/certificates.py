@@ -40,7 +40,7 @@ from kvstore.common.setting_values import parse_host
 from kvstore.errors import SetupError
 from kvstore.security.expiry import NEW_AUTHORITY, Expiry, utc_text
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
-from kvstore.security.tls import Trust
+from kvstore.security.trust import Trust
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

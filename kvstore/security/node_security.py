@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 from kvstore.security.audit import AuditLog
 from kvstore.security.expiry import days_until, token_warnings
 from kvstore.security.guard import Guard
-from kvstore.security.tls import Credentials, Trust
+from kvstore.security.tls import Credentials
+from kvstore.security.trust import Trust
 
 if TYPE_CHECKING:
     from collections.abc import Callable

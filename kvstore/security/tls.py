@@ -13,7 +13,7 @@ import ssl
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.errors import BadRequest, SetupError
 from kvstore.system.files import HAS_OWNERS, user_name
@@ -23,24 +23,13 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from kvstore.security.expiry import Expiry
+    from kvstore.security.trust import Trust
 
 _NODE_FILES: Final = ("ca.crt", "node.crt", "node.key")
 _ADMIN_FILES: Final = ("ca.crt", "admin.crt", "admin.key")
 
 REFUSED_S: Final = 30.0
 """Time for which a refused certificate is still reported after the last connection attempt."""
-
-
-class Trust(NamedTuple):
-    """The certificate authorities of one node, as fingerprints.
-
-    Attributes:
-        trusted: The authorities that the node trusts.
-        signers: The authorities in the signing chain of the node's own certificate.
-    """
-
-    trusted: list[str]
-    signers: list[str]
 
 
 class Credentials:

@@ -19,14 +19,19 @@ if TYPE_CHECKING:
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.membership.membership import Membership
+    from kvstore.node.membership.old_copies import OldCopies
     from kvstore.wire.protocol import LossQuery
 
 log = get_logger(__name__)
 
 
 def answer_loss(
-    query: LossQuery, me: NodeId, membership: Membership, table: SlotTable, wake: Callable[[], None]
+    query: LossQuery,
+    me: NodeId,
+    epoch: int,
+    old_copies: OldCopies,
+    table: SlotTable,
+    wake: Callable[[], None],
 ) -> LossReply:
     """Handle a request of `kvstore accept-loss`, which declares nodes permanently lost.
 
@@ -42,12 +47,12 @@ def answer_loss(
             for copy in copies
             if table.leader_of(copy.slot) == me and is_quorum(table.reachable, copy.config)
         ]
-        survivor = Survivor(me, membership.epoch(), sorted(table.reachable), copies, served)
+        survivor = Survivor(me, epoch, sorted(table.reachable), copies, served)
         return LossReply(query.id, survivor)
     if refusal := _refusal(accept, me, table):
         return LossReply(query.id, refusal=refusal)
     wake()
-    membership.old_copies.give_up(accept.lost)
+    old_copies.give_up(accept.lost)
     for order in accept.rescues:
         table.rescue(order)
     if accept.rescues:

@@ -19,7 +19,7 @@ from kvstore.serving.gateway.conversations import conversation_of
 from kvstore.serving.gateway.failover import Failover, State
 from kvstore.serving.gateway.metrics import Outcome
 from kvstore.serving.gateway.replies import Attempt, Failure, ReplicaFailed, Reply, TimeLimits
-from kvstore.serving.gateway.usage import Use
+from kvstore.serving.gateway.use import Use
 from kvstore.serving.headers import REQUEST_HEADERS
 from kvstore.serving.problems import Problem
 from kvstore.serving.records import EXTERNAL

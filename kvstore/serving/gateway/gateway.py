@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
     from kvstore import AsyncClient
     from kvstore.serving.gateway.replies import Send
-    from kvstore.serving.gateway.usage import Usage, Use
+    from kvstore.serving.gateway.usage import Usage
+    from kvstore.serving.gateway.use import Use
 
 OPEN_MAX: Final = 2_000
 """Limit on concurrent requests. Above it, up to twice this number, only keys with few open requests

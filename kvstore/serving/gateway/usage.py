@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.common.log import get_logger
 from kvstore.common.tasks import running, start_restarting
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from kvstore import AsyncClient
+    from kvstore.serving.gateway.use import Use
 
 log = get_logger(__name__)
 
@@ -29,20 +30,6 @@ _DAY_S: Final = 86_400
 
 
 _FLUSH_S: Final = 1.0
-
-
-class Use(NamedTuple):
-    """The token counts and the time to first token of one request.
-
-    Attributes:
-        prompt: Tokens of the prompt, as the engine counts them.
-        answer: Tokens of the answer.
-        first_text_s: How long the client waited for the first token; None if it was not streamed.
-    """
-
-    prompt: int = 0
-    answer: int = 0
-    first_text_s: float | None = None
 
 
 class Usage:
