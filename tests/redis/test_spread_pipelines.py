@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 from redis.exceptions import ResponseError
 
-from kvstore.common.redis_keys import HEAD, OWNER, partition_of, tag_of
-from kvstore.errors import OutcomeUnknown, Unavailable
+from kvstore.errors import Unavailable
 from kvstore.redis.execution import database
-from tests.support.waiting import until
+from kvstore.common.redis_keys import HEAD
 
 pytestmark = pytest.mark.virtual_time
 
@@ -139,87 +137,3 @@ async def test_watch_outlasts_the_discarding_of_idle_partitions(gateways, port, 
         await (await gateways.client(port, db=1)).mset(dict.fromkeys(NAMES, 1))
         pipe.multi()
         assert await pipe.incr("count").execute() == [1]
-
-
-async def test_writes_share_a_commit_and_wake_blocked_commands(gateways, port, db, store):
-    await db.hset("hash", "a", 1)
-    popping = asyncio.create_task((await gateways.client(port, db=1)).brpop("list"))
-    counts = [f"INCR count:{number % 7}" for number in range(14)]
-    realm = await gateways.servers[0].gateway.realm()
-    await until(lambda: realm.database(1).waiting, "a blocked BRPOP")
-    before = store.batches
-    *numbers, refused, deleted = await replies_to(db, [*counts, "INCR hash", "DEL key:1 key:2 no"])
-    assert store.batches - before == 1
-    assert (numbers, deleted) == ([1] * 7 + [2] * 7, 2)
-    assert "WRONGTYPE" in refused
-    await replies_to(db, [*counts, "RPUSH list item"])
-    assert await popping == [b"list", b"item"]
-
-
-async def test_writes_with_an_unknown_outcome_are_not_repeated(db, store, monkeypatch):
-    commit = store.commit_across_slots
-
-    async def lose_the_reply(*arguments):
-        await commit(*arguments)
-        raise OutcomeUnknown("no reply", operation_id="")
-
-    monkeypatch.setattr(store, "commit_across_slots", lose_the_reply)
-    replies = await replies_to(db, [f"APPEND {name} !" for name in NAMES])
-    assert ["may have been carried out" in reply for reply in replies] == [True] * 12
-    assert await db.mget(NAMES) == [b"old!"] * 12
-
-
-async def test_contended_keys_are_left_to_group_commit(gateways, port, db, store, monkeypatch):
-    commit = store.commit_across_slots
-    batches = []
-    may_commit = asyncio.Event()
-
-    async def hold_the_first(writes, timeout_s):
-        batches.append(writes)
-        if len(batches) == 1:
-            await may_commit.wait()
-        return await commit(writes, timeout_s)
-
-    monkeypatch.setattr(store, "commit_across_slots", hold_the_first)
-    counts = [f"INCR count:{number}" for number in range(8)]
-    first = asyncio.create_task(replies_to(db, counts))
-    await until(lambda: batches, "a joint write")
-    assert await replies_to(await gateways.client(port, db=1), counts) == [1] * 8
-    may_commit.set()
-    assert await first == [2] * 8
-    assert len(batches) == 1
-
-
-async def test_a_write_after_a_pipeline_has_no_conflict(db, store):
-    await replies_to(db, [f"APPEND {name} !" for name in NAMES])
-    before = store.batches
-    assert await db.append(NAMES[0], "?") == len("old!?")
-    assert store.batches - before == 1
-
-
-async def test_long_values_are_committed_in_parts(db, store):
-    before = store.batches
-    await replies_to(db, [f"SET {name} {'x' * 10_000}" for name in map(str, range(120))])
-    assert store.batches - before < 30
-    assert await db.get("119") == b"x" * 10_000
-
-
-async def test_a_pipeline_removes_the_pages_of_a_deleted_collection(db, store):
-    await db.rpush("list", *["x" * 1_000] * 10)
-    owners = tag_of(1, partition_of(b"list")) + OWNER
-    assert await store.keys(owners)
-    await replies_to(db, [f"DEL {name}" for name in (*NAMES, "list")])
-    async with asyncio.timeout(60):  # much less than the time between two sweeps
-        while await store.keys(owners):  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
-
-
-async def test_deletes_do_not_wait_for_room_on_a_full_disk(gateways, db, store, monkeypatch):
-    """The first batch across slots needs room, to record that the cluster uses transactions."""
-    (site,) = gateways.cluster.sites
-    set_full = site.node.table.set_full
-    set_full(full=True, spare_bytes=0)
-    monkeypatch.setattr(site.node.table, "set_full", lambda **_: None)
-    began = time.monotonic()
-    assert await replies_to(db, [f"DEL {name}" for name in NAMES]) == [1] * 12
-    assert time.monotonic() - began < 5

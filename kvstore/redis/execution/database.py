@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -13,12 +11,11 @@ from kvstore.common.tasks import start_restarting
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.flushes import Flushes
 from kvstore.redis.execution.garbage import Sweeper
-from kvstore.redis.execution.hot_keys import HotKeys
 from kvstore.redis.execution.partition import Partition
 from kvstore.redis.storage.layouts import Layout
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
+    from collections.abc import AsyncIterator, Sequence
 
     from kvstore.redis.execution.subscriptions import Subscriptions
     from kvstore.redis.storage.cursors import Cursors
@@ -68,9 +65,6 @@ class Database:
         """The other partitions of a spread database."""
         self._busy_partitions = 0
         """How many of them remained when the idle ones were last discarded."""
-        self._joint_names: set[bytes] = set()
-        """The keys of the joint writes in progress."""
-        self._contended = HotKeys()
         self._prefix = heads_prefix(number, spread=spread)
         swept = [self._prefix] if spread else [tag_of(number) + kind for kind in (OWNER, DRAFT)]
         has_garbage = asyncio.Event()
@@ -116,30 +110,6 @@ class Database:
             )
             self._partitions[number] = found
         return found
-
-    def _existing_partition(self, name: bytes) -> Partition | None:
-        number = partition_of(name)
-        return self._partitions.get(number) if number else self._main
-
-    def is_contended(self, name: bytes) -> bool:
-        """Return whether this gateway may be writing a key, or was at a recent call."""
-        now = time.monotonic()
-        partition = self._existing_partition(name)
-        if name in self._joint_names or (partition is not None and partition.is_committing):
-            self._contended.add([name], now)
-        return self._contended.includes_any({name}, now)
-
-    @contextmanager
-    def writing_jointly(self, names: set[bytes]) -> Iterator[None]:
-        """Mark keys as being written, and afterwards remove them from their partitions' caches."""
-        self._joint_names |= names
-        try:
-            yield
-        finally:
-            self._joint_names -= names
-            for name in names:
-                if (partition := self._existing_partition(name)) is not None:
-                    partition.refill([name])
 
     @property
     def waiting(self) -> int:

@@ -7,6 +7,9 @@ their keys was written meanwhile. That is three round trips for any number of co
 
 A joint read is only a shortcut. If it fails or is slow, the commands run one after the other, and
 each gets its own result or error. So an outage of one slot fails no command on another.
+
+Writes have no such shortcut. Only a two-phase commit could keep their order across slots, and its
+locks would extend the outage of one slot to keys in the others.
 """
 
 from __future__ import annotations
@@ -36,11 +39,11 @@ if TYPE_CHECKING:
 
     Commands = Callable[[Transaction], list[Any]]
 
-JOINT_KEYS_MAX: Final = 250
-"""Limit on the keys of a joint read or write. A batch across slots has room for 4 records each."""
+JOINT_KEYS_MAX: Final = 256
+"""Limit on the keys of the commands that are read jointly, whose values are in memory at once."""
 
 SHORTCUT_S_MAX: Final = 1.0
-"""How long pipelined commands wait for a step of their joint read or write."""
+"""How long pipelined commands wait for a step of their joint read."""
 
 
 async def read_in_order(database: Database, run: Commands, names: list[bytes]) -> list[Any] | None:
@@ -54,10 +57,10 @@ async def read_in_order(database: Database, run: Commands, names: list[bytes]) -
     Raises:
         Unavailable: the gateway does not know the nodes' time.
     """
-    tags = tags_of(database, names)
+    tags = _tags_of(database, names)
     await database.store.clock.refresh(tags[names[0]])
     with suppress(KVError):
-        heads = await database.store.read_unchanged(head_keys(tags), SHORTCUT_S_MAX)
+        heads = await database.store.read_unchanged(_head_keys(tags), SHORTCUT_S_MAX)
         if heads is not None:
             return await _run(database, run, tags, heads, SHORTCUT_S_MAX)
     return None
@@ -71,19 +74,17 @@ async def read_in_any_order(
     Raises:
         KVError: a key could not be read.
     """
-    tags = tags_of(database, names)
+    tags = _tags_of(database, names)
     await database.store.clock.refresh(tags[names[0]])
-    heads = await database.store.read_across_slots(head_keys(tags), timeout_s=None)
+    heads = await database.store.read_across_slots(_head_keys(tags), timeout_s=None)
     return await _run(database, run, tags, heads, timeout_s=None)
 
 
-def tags_of(database: Database, names: Iterable[bytes]) -> dict[bytes, bytes]:
-    """Return the tag of each key's partition."""
+def _tags_of(database: Database, names: Iterable[bytes]) -> dict[bytes, bytes]:
     return {name: tag_of(database.number, partition_of(name)) for name in names}
 
 
-def head_keys(tags: dict[bytes, bytes]) -> list[bytes]:
-    """Return the store keys of the heads, given the result of `tags_of`."""
+def _head_keys(tags: dict[bytes, bytes]) -> list[bytes]:
     return [tag + HEAD + name for name, tag in tags.items()]
 
 

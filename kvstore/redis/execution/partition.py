@@ -129,11 +129,6 @@ class Partition:
         return self._worker is None and self._listener is None and self._cleaner is None
 
     @property
-    def is_committing(self) -> bool:
-        """Whether a group is running or queued."""
-        return self._worker is not None
-
-    @property
     def waiting(self) -> int:
         """Number of blocked commands, such as BRPOP."""
         return len(self._blocked)

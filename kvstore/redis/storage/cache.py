@@ -150,7 +150,13 @@ class PageCache:
         replaced. The caller must remove their B+ tree pages from the store.
         """
         self._newest_version = version
-        garbage = dropped_collections(tx, self.heads)
+        garbage = []
+        for name, head in tx.heads.items():
+            old = self.heads.get(name)
+            if old is not None and type(old.value) is Collection and old.value.id:
+                stays = head is not None and getattr(head.value, "id", b"") == old.value.id
+                if not stays and old.value.id not in tx.owners:
+                    garbage.append(old.value.id)
         for name, head in tx.heads.items():
             self.heads[name] = None if head is None else head._replace(version=version)
         for page, node in tx.pages.items():
@@ -170,18 +176,6 @@ class PageCache:
                 del heads[name]
         forget_oldest(heads, CACHED_RECORDS_MAX)
         forget_oldest(self.pages, CACHED_RECORDS_MAX)
-
-
-def dropped_collections(tx: Transaction, old_heads: dict[bytes, Head | None]) -> list[bytes]:
-    """Return the ids of the collections with pages that `tx` deletes or replaces."""
-    dropped = []
-    for name, head in tx.heads.items():
-        old = old_heads.get(name)
-        if old is not None and type(old.value) is Collection and old.value.id:
-            stays = head is not None and getattr(head.value, "id", b"") == old.value.id
-            if not stays and old.value.id not in tx.owners:
-                dropped.append(old.value.id)
-    return dropped
 
 
 def keep_page(

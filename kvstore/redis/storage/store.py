@@ -14,7 +14,6 @@ from kvstore.client.lowlevel import (
     operation_id_from_text,
     read_records,
     refuse,
-    routed,
     shown,
     validate_absent,
 )
@@ -158,20 +157,10 @@ class Store:
             OutcomeUnknown: the batch may have been written.
             KVError: nothing was written.
         """
-        return await self._commit(Atomic(writes), timeout_s=None)
-
-    async def commit_across_slots(self, writes: list[Write], timeout_s: float) -> bool:
-        """Like `commit`, for keys in any slots. Return whether the conditions were met.
-
-        After `timeout_s`, it keeps trying only if the outcome is unknown.
-        """
-        batch = routed(Atomic(writes), self._core.table.slot_count, "pipeline")
-        return await self._commit(batch, timeout_s) is not None
-
-    async def _commit(self, batch: Atomic, timeout_s: float | None) -> bytes | None:
         self.batches += 1
-        key = batch.writes[0].key
-        outcome = await self._driver.execute(batch, key, self._driver.deadline(timeout_s))
+        batch = Atomic(writes)
+        key = writes[0].key
+        outcome = await self._driver.execute(batch, key, self._driver.deadline(None))
         for _ in range(SETTLING_ATTEMPTS_MAX):
             if type(outcome) is not Unsettled:
                 break
