@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from redis.exceptions import ResponseError
 
+from kvstore.common.redis_keys import HEAD
 from kvstore.errors import Unavailable
 from kvstore.redis.execution import database
-from kvstore.common.redis_keys import HEAD
 
 pytestmark = pytest.mark.virtual_time
 

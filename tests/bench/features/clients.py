@@ -147,11 +147,11 @@ class Command:
 class Resp:
     """redis-py with hiredis, for Redis and for our gateway. Values other than text are pickled."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, database: int = 0) -> None:
         from redis import Redis
 
         self.port = port
-        self.redis = Redis(HOST, port, socket_timeout=None)
+        self.redis = Redis(HOST, port, database, socket_timeout=None)
         self.close, self.delete, self.incr = self.redis.close, self.redis.delete, self.redis.incr
         self.batch = self.redis.mset
 

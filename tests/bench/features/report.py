@@ -35,6 +35,8 @@ PUBLISHED: Final = {
     "read 4 KiB of {} MB": 100,
     "publish a model of {} MB": 100,
     "back up {} keys": 100_000,
+    "pipeline of {} SETs": 1_000,
+    "pipeline of {} SETs in a spread database": 1_000,
 }
 """The features of the manual's table, each with the size that it shows."""
 

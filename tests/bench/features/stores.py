@@ -119,7 +119,8 @@ class Stores(ExitStack):
                 return replace(self.access(PYTHON), client=Command(self._cluster.url))
             case Interface.GATEWAY:
                 gateway = [sys.executable, "-m", "kvstore", "redis", "--url", self._cluster.url]
-                return self._serve(path, [*gateway, "--timeout", f"{TIMEOUT_S}"], self._nodes)
+                options = ["--timeout", f"{TIMEOUT_S}", "--spread", "1"]
+                return self._serve(path, [*gateway, *options], self._nodes)
 
     @cached_property
     def _cluster(self) -> LocalCluster:

@@ -1,6 +1,7 @@
 """The collections, scripts and messages of the Redis protocol."""
 
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any, Final
 
 from tests.bench.features.clients import PAGE, Resp
@@ -42,6 +43,12 @@ def pipeline(db: Resp, t: Trial) -> None:
     pairs = t.pairs()
     t.time(send)
     t.expect(db.get_many([*pairs]), pairs)
+
+
+@REDIS_ROWS.row("pipeline of {} SETs in a spread database", 10, *RESP)
+def spread_pipeline(db: Resp, t: Trial) -> None:
+    with closing(Resp(db.port, database=1)) as spread:
+        pipeline(spread, t)
 
 
 @REDIS_ROWS.row("script of {} INCRs", 10, *RESP)
