@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from contextlib import suppress
@@ -17,6 +16,7 @@ from kvstore.cli.output import cluster_options, connect, output_option
 from kvstore.cli.text import key_argument, preview, shown, write_line
 from kvstore.client.scanning.walk import slots_named
 from kvstore.errors import BadRequest, CorruptValue, SetupError
+from kvstore.system.files import replacing
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
@@ -129,12 +129,11 @@ class _Position:
         token = latest.token
         if token != self._saved:
             sys.stdout.flush()
-            new = self._path.with_name(f"{self._path.name}.new")
             try:
-                new.write_text(token)
-                os.replace(new, self._path)
+                with replacing(self._path) as file:
+                    file.write(token.encode())
             except OSError as error:
-                raise SetupError(f"cannot write {new}: {error.strerror}") from error
+                raise SetupError(f"cannot write {self._path}.new: {error.strerror}") from error
             self._saved = token
 
 

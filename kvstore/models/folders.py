@@ -35,6 +35,7 @@ from kvstore.system.files import (
     change_owner,
     folder_lock,
     ignores_case,
+    replacing,
 )
 from kvstore.system.resources import disk_usage
 
@@ -241,11 +242,8 @@ class Folder:
 
     def _write_manifest(self, what: Filled) -> None:
         new = self._beside(f"{uuid.uuid4().hex}.new")  # unique, as `note` runs without the lock
-        try:
-            new.write_bytes(msgspec.json.encode(what))
-            new.replace(self._manifest)
-        finally:
-            new.unlink(missing_ok=True)
+        with replacing(self._manifest, temporary=new) as file:
+            file.write(msgspec.json.encode(what))
 
     def _is_in_use(self) -> bool:
         """Return whether a reader has locked the folder, or our working directory is inside it."""

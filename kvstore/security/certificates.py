@@ -18,7 +18,6 @@ standard library's `ssl`, and a node loads this file only to read when its certi
 
 from __future__ import annotations
 
-import os
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -41,6 +40,7 @@ from kvstore.errors import SetupError
 from kvstore.security.expiry import NEW_AUTHORITY, Expiry, utc_text
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
 from kvstore.security.trust import Trust
+from kvstore.system.files import replacing
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -474,9 +474,5 @@ def _write_pair(
 
 def _replace(file: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically; the new file has its final permissions from the start."""
-    temporary = file.with_name(f".{file.name}.new")
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(descriptor, "wb") as writer:
-        writer.write(content)
-    temporary.replace(file)
+    with replacing(file, mode, temporary=file.with_name(f".{file.name}.new")) as new:
+        new.write(content)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
-from kvstore.system.files import sync_file, sync_folder
+from kvstore.system.files import replacing
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,10 +29,6 @@ def unshare(file: Path) -> None:
     """If a file has another hard link, replace it with a copy, atomically and durably."""
     if not is_shared(file):
         return
-    new = file.with_name(f"{file.name}.new")
-    new.unlink(missing_ok=True)
-    shutil.copy(file, new)
-    with new.open("r+b") as stream:
-        sync_file(stream.fileno())
-    new.replace(file)
-    sync_folder(file.parent)
+    with replacing(file, 0o600, durably=True) as new, file.open("rb") as old:
+        shutil.copyfileobj(old, new)
+        shutil.copymode(file, new.name)

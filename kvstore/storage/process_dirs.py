@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from kvstore.storage.datadir import DataDirError, has_store, replace_file
+from kvstore.storage.datadir import DataDirError, has_store
+from kvstore.system.files import replacing
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -59,7 +60,8 @@ def read_record(data_dir: Path) -> ProcessRecord | None:
 
 def write_record(data_dir: Path, record: ProcessRecord) -> None:
     """Replace the ``PROCESSES`` file, atomically and durably."""
-    replace_file(data_dir / _RECORD, msgspec.json.encode(record) + b"\n")
+    with replacing(data_dir / _RECORD, 0o600, durably=True) as file:
+        file.write(msgspec.json.encode(record) + b"\n")
 
 
 def further_stores(data_dir: Path) -> dict[int, Path]:

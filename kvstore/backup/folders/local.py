@@ -13,7 +13,7 @@ from filelock import FileLock, Timeout
 from kvstore.backup.folders.names import CHANGES, MARKER, SUBFOLDERS, UNFINISHED, is_generated
 from kvstore.backup.folders.protocol import FolderBusy, lock_lost
 from kvstore.errors import SetupError
-from kvstore.system.files import release_pages, sync_file, sync_folder
+from kvstore.system.files import release_pages, replacing, sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -64,20 +64,15 @@ class LocalFolder:
         path = self._path / name
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # private, like a node's data
         part = path.with_name(f"{path.name}.{uuid4().hex[:8]}{UNFINISHED}")
-        try:
-            with part.open("xb") as file:
-                for block in content:
-                    file.write(block)
-                    _begin_to_store(file)
-                # Only a sync of the file itself reliably reports a write error. Sync before the
-                # rename: the next backup reuses any file with a final name, even if this one fails.
-                sync_file(file.fileno())
+        with replacing(path, temporary=part) as file:
+            for block in content:
+                file.write(block)
+                _begin_to_store(file)
+            # Only a sync of the file itself reliably reports a write error. Sync before the
+            # rename: the next backup reuses any file with a final name, even if this one fails.
+            sync_file(file.fileno())
             if not name.startswith(SUBFOLDERS):
                 self.check_lock()
-            part.replace(path)
-        except BaseException:
-            part.unlink(missing_ok=True)
-            raise
 
     def settle(self) -> None:
         """Sync the directories, so that the names of the written files are durable too."""
