@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, TextIO
 
 from rich.console import Console
 
-from kvstore.common.terminal import escaped, guarded, unguarded
+from kvstore.common.terminal import escaped, unguarded
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterable
 
     from rich.console import ConsoleOptions, RenderableType
     from rich.segment import Segment
@@ -38,13 +36,3 @@ class TextConsole(Console):
         """Render as rich does, and escape the control characters of the text."""
         for segment in super().render(renderable, options):
             yield segment if segment.control else segment._replace(text=escaped(segment.text))
-
-
-@contextmanager
-def showing(display: AbstractContextManager[object]) -> Iterator[None]:
-    """Show a `rich.progress.Progress`, while other code may print.
-
-    rich then redirects stdout and stderr, and would obey the colours and links in their text.
-    """
-    with display, guarded():
-        yield

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.cli.files.transfer import TransferBar
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import (
     Size,
@@ -19,6 +18,7 @@ from kvstore.cli.output import (
     print_json,
     print_rows,
 )
+from kvstore.cli.progress import TransferBar
 from kvstore.cli.rollouts import Served, promoting, served, wait_for_replicas, wait_options
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage

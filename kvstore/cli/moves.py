@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
-from rich.live import Live
-from rich.text import Text
 
 from kvstore.cli.admin import ask_nodes, report_of
-from kvstore.cli.output import print_columns, print_json, stderr_console
+from kvstore.cli.output import print_columns, print_json
 from kvstore.common.units import counted, human_bytes
 from kvstore.errors import Unavailable
 from kvstore.node.status.diagnosis.wording import join_names
@@ -18,13 +15,9 @@ from kvstore.node.status.placement_records import MovesReport, MovesStatus, tota
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from types import TracebackType
 
     from kvstore.node.status.cluster_report import NodeRow
     from kvstore.wire.protocol import RouteNode
-
-LINE_INTERVAL_S: Final = 5.0
-"""Time between two progress lines when stderr is not a terminal."""
 
 
 class Moves(NamedTuple):
@@ -148,36 +141,3 @@ async def _finished(asked: Sequence[RouteNode | NodeRow], epoch: int, timeout: f
         for node in report.nodes
         if node.figures is not None and not node.figures.slots_moving and node.placed_epoch == epoch
     }
-
-
-class Progress:
-    """A progress line that is updated in place on a terminal, and repeated every 5 s elsewhere."""
-
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._console = stderr_console()
-        self._live = Live(console=self._console, auto_refresh=False, transient=True)
-        self._shown_at = -LINE_INTERVAL_S
-
-    def __enter__(self) -> Self:
-        if self._console.is_terminal:
-            self._live.start()
-        return self
-
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        if self._console.is_terminal:
-            self._live.stop()
-
-    def show(self, now: Moves) -> None:
-        """Update the progress line with ``now``, the current status of the slot moves."""
-        line = f"{self._what}: {now.summary}"
-        if self._console.is_terminal:
-            self._live.update(Text(line), refresh=True)
-        elif time.monotonic() - self._shown_at >= LINE_INTERVAL_S:
-            self._shown_at = time.monotonic()
-            click.echo(line, err=True)

@@ -1,4 +1,4 @@
-"""The progress bar of commands that work through many keys, rows or files."""
+"""The progress display of long commands: a line of text, or a bar for keys, rows or bytes."""
 
 from __future__ import annotations
 
@@ -6,22 +6,88 @@ import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self
 
+import click
 from rich.progress import (
     BarColumn,
+    DownloadColumn,
     Progress,
     ProgressColumn,
     Task,
     TaskProgressColumn,
     TextColumn,
     TimeRemainingColumn,
+    TransferSpeedColumn,
 )
+from rich.table import Column
 from rich.text import Text
 
-from kvstore.cli.console import showing
+from kvstore.cli.output import stderr_console
+from kvstore.common.terminal import guarded
 from kvstore.common.units import counted
 
 if TYPE_CHECKING:
     from rich.console import Console
+
+
+class Display:
+    """Shows progress on stderr. On a terminal it is redrawn in place, and removed at the end.
+
+    Args:
+        label: The beginning of the text.
+        columns: What a terminal shows after the text.
+        console: By default, that of stderr.
+        is_live: Whether to redraw in place; by default, if the console is a terminal.
+        every_s: If it is not live, `show` prints a line this often; by default, never.
+        after_s: How long `show` waits before it first prints or draws.
+    """
+
+    def __init__(
+        self,
+        label: str = "",
+        *columns: ProgressColumn,
+        console: Console | None = None,
+        is_live: bool | None = None,
+        every_s: float | None = None,
+        after_s: float = 0.0,
+    ) -> None:
+        self._label = label
+        self._console = console or stderr_console()
+        text = Column(no_wrap=True) if columns else Column(overflow="fold")
+        self._progress = Progress(
+            TextColumn("{task.description}", markup=False, table_column=text),
+            *columns,
+            console=self._console,
+            transient=True,
+            disable=not (self._console.is_terminal if is_live is None else is_live),
+        )
+        self._task = self._progress.add_task(label, total=None, visible=bool(label))
+        self._drawing = ExitStack()
+        self._every_s = every_s
+        self._due = time.monotonic() + after_s
+
+    def __enter__(self) -> Self:
+        self._drawing.enter_context(self._progress)
+        # rich now redirects stdout and stderr, and would obey the colours and links in their text.
+        self._drawing.enter_context(guarded())
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.close()
+
+    def show(self, detail: str) -> None:
+        """Show this text after the label."""
+        text = self._label + detail
+        self._progress.update(self._task, description=text, visible=True)
+        if self._every_s is not None and time.monotonic() >= self._due:
+            self._due = time.monotonic() + self._every_s
+            if self._progress.disable:
+                click.echo(text, err=True)
+            elif not self._progress.live.is_started:
+                self.__enter__()
+
+    def close(self) -> None:
+        """Remove the display from the terminal. With ``every_s``, a later `show` draws it again."""
+        self._drawing.close()
 
 
 class _RateColumn(ProgressColumn):
@@ -33,7 +99,7 @@ class _RateColumn(ProgressColumn):
         return Text(f"{counted(round(rate), task.fields['unit'])}/s")
 
 
-class Bar:
+class Bar(Display):
     """A progress bar, shown only on a terminal. A summary line is always printed on success.
 
     Args:
@@ -44,35 +110,21 @@ class Bar:
     """
 
     def __init__(self, console: Console, what: str, total: float | None, unit: str = "key") -> None:
-        self._console = console
-        self._what = what
-        self._progress = Progress(
-            TextColumn("{task.description}", markup=False),
-            BarColumn(),
-            TaskProgressColumn(),
-            _RateColumn(),
-            TimeRemainingColumn(elapsed_when_finished=True),
-            console=console,
-            transient=True,
-            disable=not console.is_terminal,
-        )
-        self._task = self._progress.add_task(what, total=total, count=0, unit=unit)
-        self._display = ExitStack()
+        left = TimeRemainingColumn(elapsed_when_finished=True)
+        columns = BarColumn(), TaskProgressColumn(), _RateColumn(), left
+        super().__init__(what, *columns, console=console)
+        self._progress.update(self._task, total=total, count=0, unit=unit)
         self._begun = time.monotonic()
         self._unit = unit
         self.count = 0
 
-    def __enter__(self) -> Self:
-        self._display.enter_context(showing(self._progress))
-        return self
-
     def __exit__(self, kind: object, *_: object) -> None:
-        self._display.close()
+        self.close()
         if kind is None:
             seconds = time.monotonic() - self._begun
             rate = self.count / seconds if seconds else 0.0
             self._console.print(
-                f"{self._what}: {counted(self.count, self._unit)} in {seconds:.1f} s "
+                f"{self._label}: {counted(self.count, self._unit)} in {seconds:.1f} s "
                 f"({counted(round(rate), self._unit)}/s)",
             )
 
@@ -84,6 +136,18 @@ class Bar:
         self.count += count
         self._progress.update(self._task, completed=done, count=self.count)
 
-    def show(self, detail: str) -> None:
-        """Show extra text after the label, for long-running work."""
-        self._progress.update(self._task, description=self._what + detail)
+
+class TransferBar(Display):
+    """Shows progress, rate and time left on a terminal, and nothing elsewhere."""
+
+    def __init__(self) -> None:
+        sizes = DownloadColumn(binary_units=True), TransferSpeedColumn()
+        super().__init__("", BarColumn(), *sizes, TimeRemainingColumn(elapsed_when_finished=True))
+
+    def begin(self, name: str, size: int, done: int) -> None:
+        """Reset the bar for a new file of ``size`` bytes, of which ``done`` are transferred."""
+        self._progress.reset(self._task, description=name, total=size, completed=done, visible=True)
+
+    def advance(self, size: int) -> None:
+        """Add to the number of bytes that are done."""
+        self._progress.advance(self._task, size)

@@ -13,8 +13,9 @@ import pytest
 import kvstore
 from kvstore.cli.files import transfer
 from kvstore.cli.files.dump import _dump
-from kvstore.cli.files.transfer import TransferBar, download, upload
+from kvstore.cli.files.transfer import download, upload
 from kvstore.cli.formats import entry_object
+from kvstore.cli.progress import TransferBar
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest
 from tests.support.cluster_processes import command_here

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 import kvstore
-from kvstore.cli.files.transfer import TransferBar
+from kvstore.cli.progress import TransferBar
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.records import HEAD_BYTES_MAX
 from kvstore.storage.engine import Table

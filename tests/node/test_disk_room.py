@@ -11,7 +11,8 @@ import pytest
 
 import kvstore
 from kvstore import DiskFull
-from kvstore.cli.files.transfer import TransferBar, upload
+from kvstore.cli.files.transfer import upload
+from kvstore.cli.progress import TransferBar
 from kvstore.client.large_values.uploads import WINDOW_BYTES
 from kvstore.node.routing.disk_room import DiskRoom
 from tests.support.cluster_harness import running_cluster

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,8 +18,8 @@ from kvstore.cli.formats import entry_object
 from kvstore.cli.help_layout import Command
 from kvstore.cli.key_options import PrefixOption
 from kvstore.cli.output import ExitStatus, output_option
+from kvstore.cli.progress import Display
 from kvstore.cli.text import key_argument, preview, shown, write_line
-from kvstore.common.terminal import unguarded
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
@@ -88,7 +87,9 @@ def history(
             warn(str(error))
 
     name = None if key is None else key_argument(key)
-    progress = _Progress()
+    is_live = sys.stderr.isatty()
+    every_s = TERMINAL_PROGRESS_EVERY_S if is_live else PROGRESS_EVERY_S
+    progress = Display("reading points: ", is_live=is_live, every_s=every_s, after_s=every_s)
     points = timeline.history(
         folder,
         name,
@@ -96,7 +97,7 @@ def history(
         keys=keys,
         since=_newest_number(folder) if since == LATEST else since,
         until=None if until == LATEST else until,
-        progress=progress.show,
+        progress=lambda fraction: progress.show(f"{fraction:.0%}"),
         on_missing=report_missing,
     )
     is_empty = True
@@ -160,34 +161,3 @@ def _print(changes: PointChanges, key: Key | None, output: str, *, head: bool) -
         for row in rows:
             write_line("  ".join(map(str.ljust, row, widths)).encode())
     sys.stdout.buffer.flush()
-
-
-class _Progress:
-    """Shows the progress of a long run on stderr. On a terminal, one line is rewritten.
-
-    Unlike `kvstore.cli.progress.Bar`, this can be removed cheaply before each line of the result.
-    """
-
-    def __init__(self) -> None:
-        self._is_terminal = sys.stderr.isatty()
-        self._every_s = TERMINAL_PROGRESS_EVERY_S if self._is_terminal else PROGRESS_EVERY_S
-        self._due = time.monotonic() + self._every_s
-        self._shown = ""
-
-    def show(self, fraction: float) -> None:
-        """Show the fraction of the points that have been read, unless that was done just now."""
-        if time.monotonic() < self._due:
-            return
-        self._due = time.monotonic() + self._every_s
-        text = f"reading points: {fraction:.0%}"
-        if self._is_terminal:
-            self._shown = text
-            click.echo(f"{text}\r", unguarded(sys.stderr), nl=False)
-        else:
-            click.echo(text, err=True)
-
-    def close(self) -> None:
-        """Remove the line from the terminal, until the next `show`."""
-        if self._shown:
-            click.echo(" " * len(self._shown) + "\r", unguarded(sys.stderr), nl=False)
-            self._shown = ""

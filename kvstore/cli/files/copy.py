@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.cli.files.transfer import OldParts, TransferBar, download, upload
+from kvstore.cli.files.transfer import OldParts, download, upload
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options, connect
+from kvstore.cli.progress import TransferBar
 from kvstore.cli.text import key_argument
 from kvstore.client.small_files import SmallWrites, open_ahead
 from kvstore.common.store_paths import PREFIX, check_names_no_cluster, key_of

@@ -11,70 +11,24 @@ import hashlib
 import os
 import re
 from collections import defaultdict
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, Self
+from typing import TYPE_CHECKING, BinaryIO, Final
 
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    Progress,
-    TextColumn,
-    TimeRemainingColumn,
-    TransferSpeedColumn,
-)
-
-from kvstore.cli.console import showing
 from kvstore.cli.files.bulk import SavedPosition, claimed, regular_file, remove_unclaimed
-from kvstore.cli.output import stderr_console
 from kvstore.errors import BadRequest, SetupError
 from kvstore.system.files import cache_folder
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from kvstore.cli.progress import TransferBar
     from kvstore.client import Client, ValueReader
     from kvstore.client.flows import Ttl
     from kvstore.client.outcomes import Entry
 
 PIECE_BYTES: Final = 8 * 1_048_576
 _PART: Final = re.compile(r"(.+)\.[0-9a-f]+\.[0-9a-f]+\.[0-9a-f]+\.part", re.DOTALL)
-
-
-class TransferBar:
-    """Shows progress, rate and time left on a terminal, and nothing elsewhere."""
-
-    def __init__(self) -> None:
-        console = stderr_console()
-        self._display = ExitStack()
-        self._progress = Progress(
-            TextColumn("{task.description}", markup=False),
-            BarColumn(),
-            DownloadColumn(binary_units=True),
-            TransferSpeedColumn(),
-            TimeRemainingColumn(elapsed_when_finished=True),
-            console=console,
-            transient=True,
-            disable=not console.is_terminal,
-        )
-
-    def __enter__(self) -> Self:
-        self._display.enter_context(showing(self._progress))
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._display.close()
-
-    def begin(self, name: str, size: int, done: int) -> None:
-        """Reset the bar for a new file of ``size`` bytes, of which ``done`` are transferred."""
-        for task in self._progress.task_ids:
-            self._progress.remove_task(task)
-        self._progress.add_task(name, total=size, completed=done)
-
-    def advance(self, size: int) -> None:
-        """Add to the number of bytes that are done."""
-        for task in self._progress.task_ids:
-            self._progress.advance(task, size)
 
 
 def upload(
