@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from scripts.reference import commands, errors, interface, metrics, ring, settings
+from scripts.reference import CHECKOUT, commands, errors, interface, metrics, ring, settings
 from scripts.reference.markdown import link_manual, with_markdown
-from scripts.reference.source import CHECKOUT
 from scripts.reference.subjects import SUBJECTS
 
 if TYPE_CHECKING:

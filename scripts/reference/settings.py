@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from kvstore.server.settings import OPTIONS, flags_of
+from scripts.reference import CHECKOUT
 from scripts.reference.markdown import code, escape, table
-from scripts.reference.source import CHECKOUT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from functools import cache
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import griffe
 
-CHECKOUT: Final = Path(__file__).parents[2]
+from scripts.reference import CHECKOUT
 
 
 def find(path: str) -> Any:
