@@ -20,6 +20,7 @@ PUBLISHED: Final = {
     "get an array of {} bytes": 1_000_000,
     "scan {} keys": 100_000,
     "first 20 of {} sorted keys": 1_000,
+    "list ten groups of {} keys": 100_000,
     "count {} keys": 100_000,
     "write and watch {} changes": 1_000,
     "lock and unlock": 0,
@@ -35,6 +36,7 @@ PUBLISHED: Final = {
     "read 4 KiB of {} MB": 100,
     "publish a model of {} MB": 100,
     "back up {} keys": 100_000,
+    "DBSIZE of {} keys": 100_000,
     "pipeline of {} SETs": 1_000,
     "pipeline of {} SETs in a spread database": 1_000,
 }
@@ -75,7 +77,7 @@ def short_table(results: list[Result]) -> str:
     for title, size in PUBLISHED.items():
         own = {result.interface: result for result in results if result.feature.title == title}
         local = next((own[other] for other in ALTERNATIVES[EMBEDDED] if other in own), None)
-        cluster = own.get(PYTHON) or own[COMMAND]
+        cluster = own.get(PYTHON) or own.get(COMMAND)
         columns = [own.get(EMBEDDED), local, cluster, own.get(GATEWAY), own.get(REDIS)]
         cells = [_duration(result.costs[size].cpu_us) if result else "" for result in columns]
         if local is not None:
