@@ -104,7 +104,7 @@ class ClockVote:
         If the message is an answer, ``asked_ms`` is when this node sent the question. Any other
         message may be old, and shows only that the peer's clock is at least at ``unix_ms``.
         """
-        if node not in self._machines:
+        if node == self._me or node not in self._machines:
             return
         if unix_ms is None:
             if node not in self._abstainers:

@@ -162,3 +162,12 @@ def test_one_wrong_clock_makes_no_key_expire_5_s_early(machines):
             ahead.append(node.error or 0)
             behind.append(node.ttl_error or 0)
         assert max(ahead) - min(behind) <= 5_000
+
+
+@pytest.mark.parametrize("unix_ms", [None, EPOCH_MS + DAY_MS])
+def test_a_message_that_names_this_node_as_its_sender_changes_nothing(unix_ms):
+    """The fuzzer found that it removed the node's own reading."""
+    voter = Voter("abc")
+    voter.hear(1, 2)
+    voter.vote.note(0, unix_ms, voter.now, voter.now, voter.clock(0))
+    assert voter.error == 0
