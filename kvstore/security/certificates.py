@@ -473,6 +473,6 @@ def _write_pair(
 
 
 def _replace(file: Path, content: bytes, mode: int) -> None:
-    """Replace a file atomically; the new file has its final permissions from the start."""
-    with replacing(file, mode, temporary=file.with_name(f".{file.name}.new")) as new:
+    """Replace a file atomically and durably; it has its final permissions from the start."""
+    with replacing(file, mode, durably=True, temporary=file.with_name(f".{file.name}.new")) as new:
         new.write(content)
