@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch.distributed as dist
 
+from kvstore.errors import BadRequest
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -28,6 +30,11 @@ def rank_count() -> int:
 def on_all_ranks(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> list[T]:
     """Call a function in each process, and return all results, by rank."""
     if not dist.is_initialized():
+        if group is not None:
+            raise BadRequest(
+                "the process group was destroyed during a background save; call result() on the"
+                " future of save_async before destroy_process_group()"
+            )
         return [call()]
     outcomes: list[Any] = [None] * rank_count()
     try:
@@ -44,6 +51,6 @@ def on_all_ranks(call: Callable[[], T], group: dist.ProcessGroup | None = None) 
 
 def on_rank_0(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> T:
     """Call a function on rank 0, and return its result in all processes."""
-    results: list[Any] = on_all_ranks(lambda: call() if own_rank() == 0 else None, group)
+    results: list[Any] = on_all_ranks(call if own_rank() == 0 else lambda: None, group)
     result: T = results[0]
     return result
