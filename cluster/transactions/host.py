@@ -55,6 +55,9 @@ class Host(Protocol):
     def commit_ms(self, numbers: Iterable[int]) -> int:
         """Return the time to allow for the fsyncs of a commit in the slowest of these slots."""
 
+    def has_unknown_speed(self, number: int) -> bool:
+        """Whether a slot's primary needs a member that this node cannot reach."""
+
     def missing_members(self, number: int) -> tuple[int, int]:
         """Return the number of unreachable members of a slot, and the number of all members."""
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
 import pytest
 
 from kvstore.cluster.operations import Absent, Get
+from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication import slow_nodes
 from kvstore.cluster.topology.changes import Replicate
 from kvstore.wire.protocol import Request
@@ -139,3 +142,27 @@ def test_timers_allow_for_a_slow_disk_that_only_a_node_behind_a_broken_link_need
     assert happens_within(cluster, 20, lambda: 0 in led_by(successor))
     assert not happens_within(cluster, 5, lambda: 0 not in led_by(successor))
     assert other.node.table.commit_ms([0]) >= 2_000
+
+
+def test_a_vote_may_need_a_slow_disk_that_the_coordinator_cannot_reach():
+    cluster = CalmCluster(SLOTS, nodes=5)
+    cluster.call(cluster.caller.client.batch(dict.fromkeys(KEYS, 0)))
+    by_id = {machine.id: machine for machine in cluster.machines}
+    table = cluster.machines[0].node.table
+    key_of = {slot_of(key.encode(), SLOTS): key for key in KEYS}
+    members = {slot: [by_id[member] for member in table.members_of(slot)] for slot in key_of}
+    home, participant = next(
+        (one, other)
+        for one, other in combinations(sorted(key_of), 2)
+        if {*members[one]}.isdisjoint(members[other][1:])
+        and members[one][0] is not members[other][0]
+    )
+    _, dead, slow = members[participant]
+    set_sync_time([slow], 4)
+    dead.crash(silently=False)
+    cut(members[home][0], slow)
+    cluster.pass_time(10)
+    writes = {key_of[home]: 1, key_of[participant]: 1}
+    client = cluster.caller.client
+    cluster.call(client.batch(writes, timeout=50))
+    assert cluster.call(client.get_many(writes, timeout=50)) == writes
