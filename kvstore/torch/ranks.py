@@ -29,12 +29,12 @@ def rank_count() -> int:
 
 def on_all_ranks(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> list[T]:
     """Call a function in each process, and return all results, by rank."""
+    if group is not None and _is_destroyed(group):
+        raise BadRequest(
+            "the process group was destroyed during a background save; call result() on the"
+            " future of save_async before destroy_process_group()"
+        )
     if not dist.is_initialized():
-        if group is not None:
-            raise BadRequest(
-                "the process group was destroyed during a background save; call result() on the"
-                " future of save_async before destroy_process_group()"
-            )
         return [call()]
     outcomes: list[Any] = [None] * rank_count()
     try:
@@ -54,3 +54,12 @@ def on_rank_0(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> 
     results: list[Any] = on_all_ranks(call if own_rank() == 0 else lambda: None, group)
     result: T = results[0]
     return result
+
+
+def _is_destroyed(group: dist.ProcessGroup) -> bool:
+    """Return whether a group was destroyed, even if the job has started a new one since."""
+    try:
+        dist.get_rank(group)
+    except ValueError:
+        return True
+    return False
