@@ -40,7 +40,7 @@ from kvstore.errors import SetupError
 from kvstore.security.expiry import NEW_AUTHORITY, Expiry, utc_text
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
 from kvstore.security.trust import Trust
-from kvstore.system.files import replacing
+from kvstore.system.files import make_directory, replacing
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -452,7 +452,7 @@ def _general_name(host: str) -> x509.GeneralName:
 def _writing(folder: Path) -> Iterator[None]:
     """Create a folder if it is missing, and turn an `OSError` in the block into `SetupError`."""
     try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_directory(folder)
         yield
     except OSError as error:
         raise SetupError(f"cannot write {folder}: {error.strerror}") from error
