@@ -25,6 +25,8 @@ T = TypeVar("T")
 PROPAGATION_S: Final = 2.0
 """Time until all nodes accept a new token. They reload the token list every second."""
 
+POLL_S: Final = 0.1
+
 
 @click.group()
 def tokens() -> None:
@@ -152,11 +154,16 @@ def revoke(url: str, timeout: float, name: str) -> None:
 
 
 def _cluster_time_s(url: str, timeout: float) -> float:
-    """Return the cluster's time, by which a new token expires and old ones are removed."""
+    """Return the cluster's time, by which a new token expires and old ones are removed.
+
+    It is unknown for a moment after a node's start, and after a jump of any clock (rule 50).
+    """
     from kvstore.client.lowlevel import cluster_time, run_flow
 
+    deadline = time.monotonic() + timeout
     with connect(url, timeout) as db:
-        unix_ms = run_flow(db, cluster_time)
+        while not (unix_ms := run_flow(db, cluster_time)) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
     if not unix_ms:
         raise Unavailable(
             "no token was created, because the cluster does not know the time: its clocks "

@@ -6,6 +6,7 @@ import asyncio
 import re
 import shlex
 from functools import partial
+from itertools import chain, repeat
 
 import aiohttp
 import msgspec
@@ -15,6 +16,7 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.cli.backups.backup import backup
 from kvstore.cli.tokens import tokens
+from kvstore.client import lowlevel
 from kvstore.common.traffic import Metrics
 from kvstore.errors import AuthError
 from kvstore.http import App, HttpSettings, start_http
@@ -23,6 +25,7 @@ from kvstore.security.certificates import create_authority, create_node_certific
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import client_context
 from kvstore.security.tokens import TokenList, create_token, decode_tokens, encode_tokens
+from tests.support.clocks import told_time
 from tests.support.cluster_harness import running_cluster
 from tests.support.paths import ROOT
 from tests.support.virtual_time import to_virtual_thread
@@ -132,3 +135,22 @@ def test_the_release_before_and_this_one_read_the_same_list():
     (token,) = decode_tokens(msgspec.msgpack.encode((format_, (earlier,)))).tokens
     assert access_of(token).read == (b"",)
     assert not access_of(token).backup
+
+
+@pytest.mark.long
+async def test_a_new_token_waits_until_the_cluster_knows_the_time(tmp_path, monkeypatch):
+    """It is unknown for a moment after a node has started, and after a clock was corrected."""
+    create_authority(tmp_path)
+    create_node_certificate(tmp_path, tmp_path / "node", ["127.0.0.1"])
+    monkeypatch.setenv("KVSTORE_CERTS", str(tmp_path))
+    flows = chain([told_time(0)] * 3, [lowlevel.cluster_time], repeat(told_time(0)))
+    monkeypatch.setattr("kvstore.cli.tokens.POLL_S", WAIT_S / 10)
+    monkeypatch.setattr(lowlevel, "cluster_time", lambda *arguments: next(flows)(*arguments))
+    async with running_cluster(
+        tmp_path / "data", "", security=lambda: NodeSecurity(tmp_path / "node")
+    ) as cluster:
+        monkeypatch.setenv("KVSTORE_URL", f"kv://{cluster.sites[0].address}")
+        first = await to_virtual_thread(INVOKE, tokens, ["create", "first", "--admin"])
+        second = await to_virtual_thread(INVOKE, tokens, ["create", "second", "--admin"])
+    assert first.exception is None
+    assert "does not know the time" in str(second.exception)
