@@ -6,7 +6,6 @@ import asyncio
 import re
 import shlex
 from functools import partial
-from itertools import chain, repeat
 
 import aiohttp
 import msgspec
@@ -27,6 +26,7 @@ from kvstore.security.tls import client_context
 from kvstore.security.tokens import TokenList, create_token, decode_tokens, encode_tokens
 from tests.support.clocks import told_time
 from tests.support.cluster_harness import running_cluster
+from tests.support.local_clusters import free_ports
 from tests.support.paths import ROOT
 from tests.support.virtual_time import to_virtual_thread
 from tests.support.waiting import WAIT_S
@@ -143,14 +143,18 @@ async def test_a_new_token_waits_until_the_cluster_knows_the_time(tmp_path, monk
     create_authority(tmp_path)
     create_node_certificate(tmp_path, tmp_path / "node", ["127.0.0.1"])
     monkeypatch.setenv("KVSTORE_CERTS", str(tmp_path))
-    flows = chain([told_time(0)] * 3, [lowlevel.cluster_time], repeat(told_time(0)))
-    monkeypatch.setattr("kvstore.cli.tokens.POLL_S", WAIT_S / 10)
+    flows = iter([told_time(0), told_time(0), lowlevel.cluster_time])
     monkeypatch.setattr(lowlevel, "cluster_time", lambda *arguments: next(flows)(*arguments))
     async with running_cluster(
         tmp_path / "data", "", security=lambda: NodeSecurity(tmp_path / "node")
     ) as cluster:
-        monkeypatch.setenv("KVSTORE_URL", f"kv://{cluster.sites[0].address}")
-        first = await to_virtual_thread(INVOKE, tokens, ["create", "first", "--admin"])
-        second = await to_virtual_thread(INVOKE, tokens, ["create", "second", "--admin"])
-    assert first.exception is None
-    assert "does not know the time" in str(second.exception)
+        monkeypatch.setenv("KVSTORE_URL", f"kv://{cluster.sites[0].address}/?timeout={WAIT_S}")
+        result = await to_virtual_thread(INVOKE, tokens, ["create", "first", "--admin"])
+    assert result.exception is None
+
+
+def test_no_token_is_created_while_the_time_stays_unknown(monkeypatch):
+    monkeypatch.setattr(lowlevel, "run_flow", lambda *_: 0)
+    url = f"kv://127.0.0.1:{free_ports(1)}/?timeout=0.01"
+    result = INVOKE(tokens, ["create", "first", "--admin", "--url", url])
+    assert "does not know the time" in str(result.exception)
