@@ -269,7 +269,8 @@ class World:
             return
         caller = self.new_caller(200, self.plan.timeout_s)
         self.points = Points(self.machines, caller)
-        task = caller.process.spawn(self.points.run(self.plan.point_seconds))
+        is_slow = bool(self.plan.speeds and self.plan.speeds.sync_seconds)
+        task = caller.process.spawn(self.points.run(self.plan.point_seconds, backs_off=is_slow))
         yield
         self.points.stopping = True
         if not self.universe.run(self.universe.now + POINT_S_MAX, task.done):

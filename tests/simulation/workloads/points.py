@@ -12,6 +12,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING
 
 from kvstore.backup.changes import DELETED, read_changes
+from kvstore.backup.continuous.schedule import pause_s
 from kvstore.backup.nodes import Nodes, SnapshotLost
 from kvstore.client.address import Target
 from kvstore.client.core import ClientCore
@@ -60,12 +61,22 @@ class Points:
         self.counts: Counter[str] = Counter()
         self.stopping = False
 
-    async def run(self, every_s: float) -> None:
-        """Take points until `stopping` is set."""
+    async def run(self, every_s: float, *, backs_off: bool = False) -> None:
+        """Take points until `stopping` is set.
+
+        With ``backs_off``, attempts become rarer after failures, as those of the real backup do. On
+        slow disks, transactions need that time between the drains.
+        """
+        failures = 0
         while not self.stopping:
+            failures += 1
             with suppress(Unavailable, SnapshotLost):
                 await self.take()
+                failures = 0
             await asyncio.sleep(every_s)
+            for _ in range(int(pause_s(every_s, 0, failures) - every_s) if backs_off else 0):
+                if not self.stopping:
+                    await asyncio.sleep(1)
         await self.nodes.close()
 
     async def take(self, bytes_max: int = 2**30) -> Changes | None:
