@@ -15,7 +15,7 @@ class Excerpt(NamedTuple):
 
 
 EXCERPTS: Final = {
-    "backup": Excerpt(r"backup;|small calls|the next backup,|`restore` into"),
+    "backup": Excerpt(r"backup;|small calls|the next backup|`restore` into"),
     "backup-points": Excerpt(r"a point with|puts per second|their writes"),
     "embedded": Excerpt(
         r"one get|one synced put|100 |a transaction|a sorted page|a script",
