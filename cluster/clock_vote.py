@@ -14,14 +14,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from kvstore.cluster.ballot import NodeId
 
-K = TypeVar("K")
 
 TRUSTED_MS: Final = 2_000
 """A node uses its own clock if that is this near to the median. It is then exact to the
@@ -40,7 +39,7 @@ assert ROUND_TRIP_MS_MAX <= 2 * JUMP_MS, "the error of a reading is no jump"
 assert 2 * TRUSTED_MS < DISAGREEMENT_MS, "a trusted clock can be behind at a write, and ahead later"
 
 
-def votes(clocks: Mapping[K, int], machines: Mapping[K, str]) -> tuple[list[int], int]:
+def votes[K](clocks: Mapping[K, int], machines: Mapping[K, str]) -> tuple[list[int], int]:
     """Return the votes that these clocks of nodes cast, and the number of voters.
 
     Each machine is a voter, with the median of its nodes. On a single machine, each node is one.

@@ -9,6 +9,7 @@ has only the type of the error.
 
 from __future__ import annotations
 
+import inspect
 import os
 from asyncio import CancelledError
 from collections.abc import Callable
@@ -24,7 +25,7 @@ from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 
 import kvstore
 from kvstore.client import AsyncClient, Client
-from kvstore.client.large_values.async_files import Opening, mark_coroutine_function
+from kvstore.client.large_values.async_files import Opening
 from kvstore.client.typed import MISSING
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
@@ -116,7 +117,7 @@ def _wrapper(operation: _Operation) -> _Method:
     if not iscoroutinefunction(operation.method):
         return traced
     if operation.name == "open":  # its result must also work with `async with`
-        mark_coroutine_function(traced)
+        inspect.markcoroutinefunction(traced)
         return traced
     return traced_async
 

@@ -69,7 +69,7 @@ _MAPPING: Final = '''    @overload
     def mapping(self, prefix: str = "", *, type: None = None) -> KeyMapping[Any]: ...
 
     @overload
-    def mapping(self, prefix: str = "", *, type: TypeForm[V]) -> KeyMapping[V]: ...
+    def mapping[V](self, prefix: str = "", *, type: TypeForm[V]) -> KeyMapping[V]: ...
 
     def mapping(self, prefix: str = "", *, type: Any = None) -> KeyMapping[Any]:
         """Return the keys below a prefix as a `MutableMapping`.
@@ -94,7 +94,8 @@ _OF_THE_CLIENT: Final = (
     (r"\bOpening\[(\w+)\]", r"\1"),
     (rf"\bOpening\(({_BALANCED})\)", r"\1"),
     (r"\bOpening,\s", ""),
-    (r"\nmark_coroutine_function\(.*\n", ""),
+    (r"from inspect import markcoroutinefunction\n", ""),
+    (r"\nmarkcoroutinefunction\(.*\n", ""),
     (r"for pair in (.*):\n +yield pair\n", r"yield from \1\n"),
     (
         r"(?=from kvstore\.client\.scanning\.walk )",

@@ -22,7 +22,7 @@ fetch_uv() {
     --no-cache-dir --no-deps --only-binary :all: --require-hashes -r locks/uv.lock --upgrade --target "$tools/uv"
 }
 
-echo "This machine has no Python 3.11 to 3.14. Installing Python 3.14 into $folder with uv ..."
+echo "This machine has no Python that can run a node. Installing Python 3.14 into $folder with uv ..."
 command -v uv > /dev/null && install_with uv && exit
 trap 'rm -rf "$tools"' EXIT
 { fetch_uv python3 || fetch_uv python; } && install_with "$tools/uv/bin/uv" && exit

@@ -8,7 +8,6 @@ loaded and run. In each, a node has to store and return a key. The number of the
 from __future__ import annotations
 
 import argparse
-import platform
 import shutil
 import subprocess
 import sys
@@ -79,10 +78,9 @@ def check_node(kvstore: Sequence[str], port: int) -> None:
 
 def build_image(wheel: Path, tool: str, base: str) -> Path:
     """Build the container image from the wheel and the lock file, and save it as a file."""
-    version = ".".join(platform.python_version_tuple()[:2])
     release = wheel.name.split("-")[1].replace("+", "-")
     tags = [f"{name}:{tag}" for name in IMAGE_NAMES for tag in (release, "latest")]
-    options = ["--build-arg", f"PYTHON={version}", *(f"--tag={tag}" for tag in tags)]
+    options = [f"--tag={tag}" for tag in tags]
     if base:
         options += ["--build-arg", f"BASE={base}"]
     if tool == "podman":
@@ -120,7 +118,7 @@ def main() -> None:
     parser.add_argument(
         "--no-image", action="store_true", help="build only the wheel and the sdist"
     )
-    parser.add_argument("--base", default="", help="the image to build on [python:X.Y-slim]")
+    parser.add_argument("--base", default="", help="the image to build on [python:3.14-slim]")
     arguments = parser.parse_args()
     tool = next(filter(shutil.which, ("podman", "docker")), None)
     if tool is None and not arguments.no_image:

@@ -61,7 +61,7 @@ def too_new(file, *, has_pip=False):
 
 def test_an_installed_python_that_can_run_a_node_is_taken(project):
     programs = too_new(project / "bin" / "python3").parent
-    (programs / "python3.12").symlink_to(PYTHON)
+    (programs / "python3.14").symlink_to(PYTHON)
     assert PYTHON.samefile(make(project, "python", path=programs).stdout.strip())
 
 

@@ -34,7 +34,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: make test
 
   windows:
@@ -49,7 +49,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m pip install --no-deps --require-hashes -r locks/build.lock -r locks/test.lock
       - run: python -m pip install --no-deps --no-build-isolation -e .
       - name: The tests that need neither make nor the signals of Unix

@@ -8,7 +8,7 @@ their weights (water-filling: the *level* is the number of slots per unit of wei
 from __future__ import annotations
 
 from math import floor
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.cluster.placement.spread import Spread
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.placement.ring import Seat
     from kvstore.cluster.placement.spread import Group, PlacedNode
 
-K = TypeVar("K")
 
 ROUNDING = 1e-6
 """Tolerance for comparing shares: larger than their rounding error, much smaller than a slot."""
@@ -81,7 +80,7 @@ def primary_shares(
     return {node.seat: share for node, share in zip(nodes, shares, strict=True)}
 
 
-def quotas(shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict[K, int]:
+def quotas[K](shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict[K, int]:
     """Round each fractional share of slots up or down, so that the results add up to ``total``.
 
     The keys are nodes or groups of nodes, and ``held`` is the number of slots that each has now.

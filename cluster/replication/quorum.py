@@ -53,9 +53,7 @@ def committed_sequence(durable: Mapping[NodeId, int], config: SlotConfig) -> int
     """
     lowest: int | None = None
     for members in config.sets:
-        held: list[int] = []  # a plain loop, because this runs twice for each write
-        for node in members:
-            held.append(durable.get(node, -1))  # noqa: PERF401 - a comprehension is a call (3.11)
+        held = [durable.get(node, -1) for node in members]
         held.sort()
         reached = held[(len(members) - 1) // 2]
         if lowest is None or reached < lowest:

@@ -11,7 +11,7 @@ with which a new primary loads these records.
 from __future__ import annotations
 
 from itertools import count
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -49,7 +49,6 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Each participant, and the version of its intent."""
 
 
-_Value = TypeVar("_Value", Intent, Decision)
 _encode = msgspec.msgpack.Encoder().encode
 _INTENT_DECODER = msgspec.msgpack.Decoder(Intent)
 _DECISION_DECODER = msgspec.msgpack.Decoder(Decision)
@@ -98,7 +97,9 @@ def decode_decision(record: bytes) -> Decision:
     return _decode(record, _DECISION_DECODER)
 
 
-def _decode(record: bytes, decoder: msgspec.msgpack.Decoder[_Value]) -> _Value:
+def _decode[Value: (Intent, Decision)](
+    record: bytes, decoder: msgspec.msgpack.Decoder[Value]
+) -> Value:
     try:
         return decoder.decode(decode_record(record).value)
     except msgspec.DecodeError as error:

@@ -283,7 +283,7 @@ class _Search:
                 digest.update(part)
             with self._client.open(key) as file:
                 return file_digest(file, sha256).digest() != digest.digest()
-        except (CorruptValue, FileNotFoundError):  # one of the two values is gone anyway
+        except CorruptValue, FileNotFoundError:  # one of the two values is gone anyway
             return False
 
 

@@ -201,8 +201,7 @@ def _reachable(nodes: list[NodeRow], tables: list[Routes | NoRoutes]) -> Iterato
 async def _certificates(
     nodes: list[NodeRow], context: ssl.SSLContext, timeout: float
 ) -> list[Check]:
-    """Check the nodes' certificates as strictly as Python 3.13 does, whichever Python runs here."""
-    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    """Check the nodes' certificates as strictly as clients do."""
     refused: defaultdict[str, list[str]] = defaultdict(list)
 
     async def connect(node: NodeRow) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from kvstore.client.token_record import TokenRecord
     from kvstore.security.tokens import Token
 
-T = TypeVar("T")
 
 PROPAGATION_S: Final = 2.0
 """Time until all nodes accept a new token. They reload the token list every second."""
@@ -192,7 +191,7 @@ def _keep_names(url: str, timeout: float, removed: set[Token], why: str) -> None
                 db.put(f"{KEY_NAMES}{token.id}", f"{token.name} ({why})", ttl=USAGE_KEPT_S)
 
 
-def _run(url: str, work: Callable[[TokenRecord], Awaitable[T]]) -> T:
+def _run[T](url: str, work: Callable[[TokenRecord], Awaitable[T]]) -> T:
     """Connect to the cluster, and run ``work`` on the record that lists its access tokens."""
     from kvstore.client.address import parse_url
     from kvstore.client.token_record import open_token_record

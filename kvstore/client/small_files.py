@@ -9,7 +9,7 @@ import io
 import os
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from kvstore.client.large_values.files import ValueReader, bytes_of
 from kvstore.client.many import find_many
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from kvstore.client.outcomes import Key
     from kvstore.client.sync import Client
 
-K = TypeVar("K", bound="Key")
-T = TypeVar("T")
 
 GROUP_BYTES: Final = PART_BYTES
 """The intended size of a group: what one put may have to move within its timeout too."""
@@ -36,7 +34,7 @@ READS_MAX: Final = 128
 WRITES_MAX: Final = 1_000
 
 
-def open_ahead(
+def open_ahead[K: Key, T](
     client: Client, files: Iterable[tuple[K, T]]
 ) -> Iterator[tuple[K, T, ValueReader | None]]:
     """Yield each pair of a key and the caller's data, and its open file if that is a small one.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from kvstore.wire.protocol import Request
-
-T = TypeVar("T")
 
 
 class StoredTokens(NamedTuple):
@@ -63,7 +61,9 @@ class TokenRecord:
             raise Unavailable(f"the access tokens cannot be read: {result.detail}")
         return StoredTokens(TokenList(), ABSENT)
 
-    async def change(self, edit: Callable[[TokenList], tuple[TokenList, T]], timeout_ms: int) -> T:
+    async def change[T](
+        self, edit: Callable[[TokenList], tuple[TokenList, T]], timeout_ms: int
+    ) -> T:
         """Update the cluster's list of access tokens, retrying after a concurrent change.
 
         `edit` receives the current list, and returns the new list and a result. This method stores

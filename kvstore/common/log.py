@@ -35,7 +35,7 @@ class _LazyLogger:
         if self._wrapped is None:
             try:
                 import structlog
-            except (ImportError, OSError):  # no file descriptor is free, or Python is ending
+            except ImportError, OSError:  # no file descriptor is free, or Python is ending
                 write = getattr(self._logger, method)
                 return lambda event, **fields: write({**fields, "event": event})
             self._wrapped = structlog.wrap_logger(

@@ -8,14 +8,11 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from enum import Enum
-from typing import TypeVar
 
 Name = str | bytes | Enum
 
-T = TypeVar("T")
 
-
-def plain_name(name: T) -> str | T:
+def plain_name[T](name: T) -> str | T:
     r"""Convert bytes or an enum member to text if possible. Return other names unchanged.
 
     >>> Task = Enum("Task", {"REPORT": "report", "BACKUP": 2})

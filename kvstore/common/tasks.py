@@ -21,18 +21,17 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine
 
-T = TypeVar("T")
 
 RESTART_DELAY_S: Final = 1.0
 """Delay before work that has failed starts again."""
 
 
-def start_awaited(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+def start_awaited[T](work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
     """Start a task whose owner awaits it, or reads its result as soon as it ends."""
     return asyncio.get_running_loop().create_task(work, name=name)
 
@@ -41,17 +40,17 @@ start_guarded: Final = start_awaited
 """Start a task whose coroutine catches every exception, and logs or forwards it."""
 
 
-def start_logged(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+def start_logged[T](work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     """Start a task whose failure is logged at once, and has no other effect."""
     return start_handled(work, name, partial(report, what=f"{name} has failed"))
 
 
-def start_restarting(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> asyncio.Task[T]:
+def start_restarting[T](work: Callable[[], Coroutine[Any, Any, T]], name: str) -> asyncio.Task[T]:
     """Start a task that calls ``work`` again after each failure, until ``work`` returns."""
     return start_awaited(restarting(work, name), name)
 
 
-def start_vital(
+def start_vital[T](
     work: Coroutine[Any, Any, T], name: str, end_owner: Callable[[], object]
 ) -> asyncio.Task[T]:
     """Start a task whose failure is logged at once, and then calls ``end_owner``."""
@@ -63,7 +62,7 @@ def start_vital(
     return start_handled(work, name, on_failure)
 
 
-def start_handled(
+def start_handled[T](
     work: Coroutine[Any, Any, T], name: str, on_failure: Callable[[Exception], object]
 ) -> asyncio.Task[T]:
     """Start a task whose exception is passed to ``on_failure``, which must log or forward it."""
@@ -78,7 +77,7 @@ def _check_result(on_failure: Callable[[Exception], object], task: asyncio.Task[
         on_failure(error)
 
 
-async def restarting(
+async def restarting[T](
     work: Callable[[], Coroutine[Any, Any, T]],
     name: str,
     is_fatal: Callable[[Exception], bool] = lambda _: False,
@@ -111,7 +110,7 @@ def report(error: Exception, what: str) -> None:
 
 
 @asynccontextmanager
-async def running(task: asyncio.Task[T]) -> AsyncIterator[asyncio.Task[T]]:
+async def running[T](task: asyncio.Task[T]) -> AsyncIterator[asyncio.Task[T]]:
     """Cancel a task at the end of the block, wait for it, and raise its exception if it has one."""
     try:
         yield task

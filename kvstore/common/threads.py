@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 from threading import Thread
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
-
-def on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
+def on_daemon_thread[T](work: Callable[[], T], name: str) -> Future[T]:
     """Call `work` on a new thread. An executor's thread would delay the end of the program."""
     future: Future[T] = Future()
 

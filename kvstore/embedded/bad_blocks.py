@@ -11,7 +11,7 @@ because the bad block stays, and each further attempt could read the whole store
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
@@ -21,12 +21,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-T = TypeVar("T")
 
 log = get_logger("kvstore.embedded")
 
 
-def open_or_rebuild(path: Path | None, start: Callable[[], T]) -> T:
+def open_or_rebuild[T](path: Path | None, start: Callable[[], T]) -> T:
     """Open a store with `start`. Rebuild it first if it has met a bad block, now or earlier.
 
     Raises:

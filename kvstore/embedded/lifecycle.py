@@ -18,7 +18,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod, WeakSet
 
 from kvstore.cluster.topology.document import NO_ADDRESSES
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from kvstore.embedded.transport import EmbeddedLinks
     from kvstore.storage.engine import Engine
 
-T = TypeVar("T")
 
 NAME: Final = "embedded"
 CLUSTER_NAME: Final = "ringkv"
@@ -387,7 +386,7 @@ class EmbeddedNode:
             self._running.stop_serving()
 
 
-async def offload(function: Callable[..., T], *arguments: Any) -> T:
+async def offload[T](function: Callable[..., T], *arguments: Any) -> T:
     """Call a blocking function in a worker thread, or directly if Python is shutting down.
 
     Python shuts its thread pools down early, while other threads and `atexit` functions may still

@@ -20,7 +20,7 @@ import asyncio
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from kvstore.common.tasks import start_logged
 from kvstore.http.problems import ProblemError
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from kvstore.http.cluster_client import ClusterClient
 
-T = TypeVar("T")
 
 STALL_S: Final = 0.25
 """If requests wait, and no reservation has begun for this long, the slots are probed."""
@@ -98,7 +97,7 @@ class Reservations:
         is_clear = not (self._queue or self._client.silent_slots)
         return is_clear and self._used_bytes + size_bytes <= self._bytes_max
 
-    async def run(
+    async def run[T](
         self, work: Callable[[Reservation], Awaitable[T]], size_bytes: int, deadline: float
     ) -> T:
         """Call `work` with a reservation of `size_bytes`, and return its result.

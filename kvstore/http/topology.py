@@ -8,7 +8,7 @@ by their ``type``. Repeating a change does no harm. A change that is not possibl
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 CHANGE_BYTES_MAX: Final = 65_536
 
-_Change = TypeVar("_Change", OperatorChange, PlannedChange)
 _changes: msgspec.json.Decoder[OperatorChange] = msgspec.json.Decoder(OperatorChange)
 _planned: msgspec.json.Decoder[PlannedChange] = msgspec.json.Decoder(PlannedChange)
 
@@ -84,7 +83,9 @@ ROUTES: Final = (
 )
 
 
-async def _body(call: Call, decoder: msgspec.json.Decoder[_Change]) -> _Change:
+async def _body[Change: (OperatorChange, PlannedChange)](
+    call: Call, decoder: msgspec.json.Decoder[Change]
+) -> Change:
     body = await read_body(call, CHANGE_BYTES_MAX)
     try:
         return decoder.decode(body)

@@ -12,7 +12,7 @@ import threading
 from abc import ABC, abstractmethod
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import ValueReader
 from kvstore.common.tasks import start_awaited
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from kvstore.client import Entry
 
-T = TypeVar("T")
 
 _JOB_WAIT_S: Final = 0.1
 """Time to wait for a transfer after Ctrl-C. It is short, because the network may be down."""
@@ -30,7 +29,7 @@ _CLEAN_UP_WAIT_S: Final = 1.0
 """Time to wait for a clean-up after Ctrl-C."""
 
 
-class Job(Generic[T]):
+class Job[T]:
     """Calls a function in its own thread.
 
     A thread pool would not do, because pools refuse work once the main thread has ended.
@@ -61,7 +60,7 @@ class Job(Generic[T]):
         self._thread.join(interrupted_s if is_interrupted else None)
 
 
-class AsyncJob(Generic[T]):
+class AsyncJob[T]:
     """Calls a function in a task of its own."""
 
     def __init__(self, work: Callable[[], Coroutine[Any, Any, T]]) -> None:

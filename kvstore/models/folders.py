@@ -394,7 +394,7 @@ def read_list(path: Path) -> Filled | None:
     try:
         found = msgspec.json.decode(path.read_bytes(), type=Filled)
         check_names(found.files | {info.name for info in found.whole})
-    except (OSError, msgspec.DecodeError, BadRequest):
+    except OSError, msgspec.DecodeError, BadRequest:
         return None
     return found
 

@@ -10,13 +10,11 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from kvstore.errors import BadRequest
-
-T = TypeVar("T")
 
 SUFFIX: Final = ".safetensors"
 
@@ -132,7 +130,7 @@ def _weight_map(index: bytes) -> dict[str, str]:
         raise BadRequest(f"the file contains no index of .safetensors files: {error}") from error
 
 
-def _named(tensors: dict[str, T], name: str) -> T:
+def _named[T](tensors: dict[str, T], name: str) -> T:
     if name not in tensors:
         raise BadRequest(f"there is no tensor {name!r}, but there are {', '.join(tensors):.500}")
     return tensors[name]

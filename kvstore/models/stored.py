@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.models.concurrency import RawFile
 
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
     from kvstore.client import AsyncClient, AsyncValueReader, Client, ValueReader
-
-T = TypeVar("T")
 
 
 class Store:
@@ -55,7 +53,7 @@ class AsyncStore:
         file = self.run(opened())
         return _Blocking(file, self).for_caller(file.entry)
 
-    def run(self, call: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a call of the client in its loop, and wait for the result."""
         return asyncio.run_coroutine_threadsafe(call, self._loop).result()
 

@@ -15,7 +15,7 @@ import asyncio
 import socket
 import ssl
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.client.transport.dialling import dial_async
 from kvstore.common.setting_values import split_address
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from kvstore.security.tls import Credentials
 
-P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 SMALL_SEGMENT_BYTES: Final = 1_024
 """TCP segment size for paths that drop large packets.
@@ -52,7 +51,7 @@ class Dialler:
         self.small_segments: dict[str, str] = {}
         """Addresses that need small TCP segments, each mapped to the IP address to connect to."""
 
-    async def connect(self, make: Callable[[], P], address: str) -> P:
+    async def connect[P: asyncio.BaseProtocol](self, make: Callable[[], P], address: str) -> P:
         """Connect to ``host:port``, and return the asyncio protocol that ``make`` creates.
 
         Raises:
@@ -83,7 +82,7 @@ class Dialler:
         _, protocol = await self._dial(address, make)
         return protocol
 
-    async def _dial(
+    async def _dial[P: asyncio.BaseProtocol](
         self, address: str, make: Callable[[], P], context: ssl.SSLContext | None = None
     ) -> tuple[asyncio.BaseTransport, P]:
         if address not in self.small_segments:

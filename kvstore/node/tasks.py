@@ -53,7 +53,7 @@ def logging_errors(what: str) -> Iterator[None]:
     """
     try:
         yield
-    except (AssertionError, EngineError):
+    except AssertionError, EngineError:
         raise
     except Exception as error:
         report(error, f"{what} has failed, but will continue")

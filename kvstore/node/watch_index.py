@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from kvstore.cluster.replication.changes import Change
 
-Watcher = TypeVar("Watcher")
 
-
-class WatchIndex(Generic[Watcher]):
+class WatchIndex[Watcher]:
     """The watchers of a node by prefix. A key costs one lookup for each length of a prefix."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from hashlib import sha1
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.common.redis_keys import DATABASES_MAX, HEAD, main_tag_of, tag_of
 from kvstore.common.tasks import start_awaited, start_restarting
@@ -167,10 +167,7 @@ class Connection(Protocol):
     def close(self) -> None: ...
 
 
-SessionT = TypeVar("SessionT", bound=Connection)
-
-
-class Gateway(Generic[SessionT]):
+class Gateway[SessionT: Connection]:
     """The state that all client connections of one Redis gateway share.
 
     Args:

@@ -222,7 +222,7 @@ class Script:
                 self._handle(process, tx, process.receive(seconds))
                 if self.state.phase is not Phase.RUNNING:
                     return
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self.state.lose_process(self._processes.end(process))
             return
         except BaseException:
@@ -259,7 +259,7 @@ class Script:
                     await readable.wait()
                 else:
                     await asyncio.sleep(0)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             state.lose_process(self._processes.end(process))
 
     def _on_task_done(self, task: asyncio.Task[None], process: Process) -> None:

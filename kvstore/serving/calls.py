@@ -195,7 +195,7 @@ def _decode(body: bytes) -> dict[str, Raw]:
 def _value(fields: Mapping[str, Raw], field: str) -> Any:
     try:
         return msgspec.json.decode(fields[field]) if field in fields else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -21,7 +21,7 @@ Elsewhere:
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -44,8 +44,6 @@ EXTERNAL: Final = -1
 
 The replica does not start such an engine, and so does not know which files it serves.
 """
-
-T = TypeVar("T")
 
 
 class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -161,7 +159,7 @@ def usage_key(day: str, caller: str, model: str, what: str) -> str:
     return f"{USAGE}{day}:{caller}:{model}:{what}"
 
 
-def read(kind: type[T], stored: Any) -> T | None:
+def read[T](kind: type[T], stored: Any) -> T | None:
     """Convert a value from the store to the record type ``kind``.
 
     Return None if the value is missing, or has a format that this release cannot read.

@@ -416,12 +416,12 @@ def _part_of(data: bytes) -> _Part | None:
     """Decode the JSON of an inference engine's event or response; None for an unknown format."""
     try:
         return _decode_part(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         if not data.lstrip().startswith(b"{"):
             return None
     try:  # engines in Python write NaN and -Infinity, and others split UTF-8 sequences
         return msgspec.convert(json.loads(data.decode(errors="replace")), _Part)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 
@@ -440,7 +440,7 @@ def _is_cut_off(body: bytes) -> bool:
     """Return whether a body is empty or is truncated JSON."""
     try:
         json.loads(body.decode(errors="replace"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return body.lstrip()[:1] in (b"", b"{", b"[")
     return False
 

@@ -49,7 +49,7 @@ def read_record(data_dir: Path) -> ProcessRecord | None:
     file = data_dir / _RECORD
     try:
         return msgspec.json.decode(file.read_bytes(), type=ProcessRecord)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return None  # whoever opens the directory reports what is wrong with it
     except (OSError, msgspec.DecodeError) as error:
         raise DataDirError(

@@ -6,7 +6,7 @@ it. But calls must still time out, and the timers of an embedded node must never
 This module is loaded on demand, so the time may already be frozen by then. It therefore takes the
 function from a new instance of the built-in module `time`, which freezegun has not patched.
 time-machine 2 patches `time.monotonic` in C, for all instances, but not `time.perf_counter`. That
-is the same clock, except on Windows before Python 3.13.
+is the same clock.
 """
 
 from __future__ import annotations
@@ -19,12 +19,5 @@ from typing import Final
 _unpatched_time: Final = module_from_spec(ModuleSpec("time", BuiltinImporter()))
 BuiltinImporter.exec_module(_unpatched_time)
 
-_is_same_clock: Final = (
-    _unpatched_time.get_clock_info("perf_counter").implementation
-    == _unpatched_time.get_clock_info("monotonic").implementation
-)
-
-monotonic: Final[partial[float]] = partial(
-    _unpatched_time.perf_counter if _is_same_clock else _unpatched_time.monotonic
-)
+monotonic: Final[partial[float]] = partial(_unpatched_time.perf_counter)
 """A `partial`, so that ringkv's own tests can replace the function for all its importers."""

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
-
-def call_on_native_thread(function: Callable[[], T]) -> T:
+def call_on_native_thread[T](function: Callable[[], T]) -> T:
     """Call a function and return its result. Under gevent, other greenlets run meanwhile."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):

@@ -14,7 +14,7 @@ try:
     import ctypes
 
     _getentropy = ctypes.PyDLL(None).getentropy  # unlike `CDLL`, it keeps the GIL
-except (ImportError, OSError, TypeError, AttributeError):  # Windows, or a Python without ctypes
+except ImportError, OSError, TypeError, AttributeError:  # Windows, or a Python without ctypes
     _has_getentropy = False
 else:
     _has_getentropy = True

@@ -70,7 +70,7 @@ def raise_open_files() -> int:
             _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            except (OSError, ValueError):  # macOS says "unlimited", and has a limit
+            except OSError, ValueError:  # macOS says "unlimited", and has a limit
                 wanted //= 2
             else:
                 return wanted

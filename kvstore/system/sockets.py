@@ -74,7 +74,7 @@ def unsent_bytes(sock: socket.socket) -> int:
             from termios import TIOCOUTQ
 
             return int.from_bytes(ioctl(sock.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
-    except (ImportError, OSError, ValueError):  # no such module, or the socket is closed
+    except ImportError, OSError, ValueError:  # no such module, or the socket is closed
         pass
     return 0
 

@@ -5,7 +5,7 @@ An exception in one process is raised in all of them. Otherwise the others would
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -13,8 +13,6 @@ from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-T = TypeVar("T")
 
 
 def own_rank() -> int:
@@ -27,7 +25,7 @@ def rank_count() -> int:
     return dist.get_world_size() if dist.is_initialized() else 1
 
 
-def on_all_ranks(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> list[T]:
+def on_all_ranks[T](call: Callable[[], T], group: dist.ProcessGroup | None = None) -> list[T]:
     """Call a function in each process, and return all results, by rank."""
     if group is not None and _is_destroyed(group):
         raise BadRequest(
@@ -49,7 +47,7 @@ def on_all_ranks(call: Callable[[], T], group: dist.ProcessGroup | None = None) 
     return [result for result, _ in outcomes]
 
 
-def on_rank_0(call: Callable[[], T], group: dist.ProcessGroup | None = None) -> T:
+def on_rank_0[T](call: Callable[[], T], group: dist.ProcessGroup | None = None) -> T:
     """Call a function on rank 0, and return its result in all processes."""
     results: list[Any] = on_all_ranks(call if own_rank() == 0 else lambda: None, group)
     result: T = results[0]

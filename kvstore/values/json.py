@@ -117,7 +117,7 @@ def _parse_object(pairs: list[tuple[str, Any]]) -> Any:
     ((tag, content),) = value.items()
     try:
         return _READERS[tag](content)
-    except (TypeError, ValueError, KeyError, OverflowError, binascii.Error):
+    except TypeError, ValueError, KeyError, OverflowError, binascii.Error:
         raise BadRequest(f"{tag!r} cannot have this content: {content!r:.80}") from None
 
 

@@ -55,7 +55,7 @@ class Health:
         except urllib.error.HTTPError as error:
             try:
                 return " ".join(str(json.load(error)["detail"]).split())
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 return f"HTTP status {error.code}"
             finally:
                 error.close()

@@ -31,7 +31,7 @@ They never create another cluster: use another --dir for that. In a COMMAND, quo
 shell.
 
   --service             install ringkv on each machine as a systemd service, which also starts
-                        after a reboot, with a backup every night. The machines need Python 3.11
+                        after a reboot, with a backup every night. The machines need Python 3.14
                         and ssh as root, or as a user with sudo. The same command repairs a
                         machine, and brings all of them to the release of this checkout. Nodes that
                         were started without it become services one by one, with their data

@@ -24,7 +24,7 @@ class Kind(NamedTuple):
     """Machines that can install the same packages."""
 
     python: str
-    """Such as ``3.11``."""
+    """Such as ``3.14``."""
     processor: str
     glibc: str
 

@@ -55,13 +55,12 @@ elif [ "$(stat -c %d "$folder")" != "$(stat -c %d /var/lib)" ]; then
 fi
 """
 _WITH_PYTHON: Final = f"""{_AS_ROOT}
-for python in python3 python3.14 python3.13 python3.12 python3.11 none; do
+for python in python3 python3.14 none; do
     if [ $python = none ]; then
-        echo "A node needs Python 3.11 to 3.14. Install it there, as python3 or python3.11" >&2
+        echo "A node needs Python 3.14. Install it there, as python3 or python3.14" >&2
         exit 1
     fi
-    $python -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null &&
-        break
+    $python -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null && break
 done
 exec $root $python -c """
 
@@ -71,6 +70,10 @@ if not os.path.isdir("/run/systemd/system"):
     sys.exit("it does not run systemd. Use another machine, or start the nodes without --service")
 if not platform.libc_ver()[1]:
     sys.exit("it has no glibc, which the packages need. Use a Linux such as Debian or Ubuntu")
+python = os.path.realpath(sys.executable)
+if python.startswith(("/home/", "/root/")):
+    sys.exit(f"its Python {python} is in a home folder, which the service cannot read. "
+             "Install Python 3.14 for all users, for example in /usr/local")
 major, minor, _ = platform.python_version_tuple()
 found = glob.glob("/opt/ringkv-*/complete")
 releases = [path.split("/")[2].removeprefix("ringkv-") for path in found]

@@ -17,7 +17,6 @@ from kvstore.backup.history import History
 from kvstore.backup.overlay import merge
 from kvstore.backup.reader import Reader
 from kvstore.errors import CorruptValue
-from tests.support.archives import AS_DATA
 
 BACKUPS = sorted((Path(__file__).parent / "backups").glob("format-[12].tar.xz"))
 
@@ -25,7 +24,7 @@ BACKUPS = sorted((Path(__file__).parent / "backups").glob("format-[12].tar.xz"))
 @pytest.mark.parametrize("archive", BACKUPS, ids=lambda path: path.name.partition(".")[0])
 def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
     with tarfile.open(archive) as packed:
-        packed.extractall(tmp_path, **AS_DATA)
+        packed.extractall(tmp_path)
     (folder,) = tmp_path.iterdir()
     assert all(map(is_generated, data_files(LocalFolder(folder))))
     with kvstore.open(folder, read_only=True) as db:
@@ -46,7 +45,7 @@ def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
 
 def test_a_restore_with_deltas_needs_the_list_of_slots_but_not_their_count(tmp_path):
     with tarfile.open(BACKUPS[0].with_name("format-3.tar.xz")) as packed:
-        packed.extractall(tmp_path, **AS_DATA)
+        packed.extractall(tmp_path)
     folder = tmp_path / "format-3"
     file = min(folder.glob("*.backup"))
     metadata = json.loads(file.read_text())
@@ -72,7 +71,7 @@ def test_a_restore_with_deltas_needs_the_list_of_slots_but_not_their_count(tmp_p
 
 def test_each_point_of_format_3_can_be_read(tmp_path):
     with tarfile.open(BACKUPS[0].with_name("format-3.tar.xz")) as packed:
-        packed.extractall(tmp_path, **AS_DATA)
+        packed.extractall(tmp_path)
     folder = tmp_path / "format-3"
     log = bytes(range(256)) * 5_000
     states = {

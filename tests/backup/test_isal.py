@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.archives import AS_DATA
 from tests.support.waiting import WAIT_S
 
 PROGRAM = f"""
@@ -35,5 +34,5 @@ assert list(kvstore.history("format-3", prefix=""))
 def test_stores_and_backups_are_read_without_isal(tmp_path):
     for archive in (Path(__file__).parent / "backups").iterdir():
         with tarfile.open(archive) as packed:
-            packed.extractall(tmp_path, **AS_DATA)
+            packed.extractall(tmp_path)
     subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, check=True)

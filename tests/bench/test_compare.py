@@ -51,7 +51,7 @@ MACHINE = Machine(
     "some CPU",
     2,
     0.0,
-    "3.11",
+    "3.14",
     "Linux",
     "ext4",
     fsync=RAW,

@@ -14,7 +14,6 @@ from kvstore.cluster.operations import Put
 from kvstore.cluster.records import RecordError
 from kvstore.errors import BadRequest, Unavailable, VersionConflict, WrongType
 from tests.support.appends import append
-from tests.support.archives import AS_DATA
 from tests.support.paths import ROOT
 
 DATA = Random(1).randbytes(3 * PART_BYTES)
@@ -154,7 +153,7 @@ def test_what_the_first_release_with_appends_stored_opens(tmp_path):
     """The value has a part of its upload, an appended part, and pieces."""
     whole = bytes(range(256)) * 8_400 + b"one, two"
     with tarfile.open(ROOT / "tests/storage/stores/appended.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     with StoppedNodes([str(tmp_path / "appended")], even_lost=False) as nodes:
         assert nodes.open("log").read() == whole
     with kvstore.open(tmp_path / "appended", timeout=60) as db:

@@ -20,7 +20,6 @@ from kvstore.backup.formats.whole_slots import WholeFile
 from kvstore.backup.history import History, is_continuous
 from kvstore.errors import BadRequest, CorruptValue, SetupError
 from tests.fuzz.scratch import SCRATCH
-from tests.support.archives import AS_DATA
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 
@@ -64,7 +63,7 @@ def backup_files(mutator):
 def unpacked(name):
     """Return the folder of an archived backup, the names of its files, and its data."""
     with tarfile.open(ROOT / f"tests/backup/backups/{name}.tar.xz") as archive:
-        archive.extractall(SCRATCH, **AS_DATA)
+        archive.extractall(SCRATCH)
         names = sorted(file.name.partition("/")[2] for file in archive if file.isfile())
     return SCRATCH / name, names, content_of(SCRATCH / name)
 

@@ -93,7 +93,7 @@ def run_block(found: Found, target: str, inputs: int, seed: int, block: int) -> 
         signal.setitimer(signal.ITIMER_PROF, HANG_S)
         try:
             accepted += bool(run(mutator))
-        except (Exception, Hang):
+        except Exception, Hang:
             found.faults.append(f"block {block}, input {number}:\n{traceback.format_exc()}")
         finally:
             signal.setitimer(signal.ITIMER_PROF, 0)

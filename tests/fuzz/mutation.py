@@ -188,7 +188,7 @@ class Mutator:
         """Return the MessagePack of a changed tree; sometimes its bytes are changed as well."""
         try:
             data: bytes = msgpack.packb(self.tree(value))
-        except (ValueError, OverflowError, TypeError):  # half a surrogate pair, a huge number
+        except ValueError, OverflowError, TypeError:  # half a surrogate pair, a huge number
             data = msgpack.packb(value)
         return self.raw(data) if self.rng.random() < 0.3 else data
 

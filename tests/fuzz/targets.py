@@ -269,7 +269,7 @@ def changes(mutator: Mutator) -> bool | None:
             change = _changes.decode(mutator.json(mutator.pick(examples.CHANGES)))
         else:
             change = _file_changes.decode(mutator.packed(mutator.pick(_CHANGE_TREES)))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return False
     with suppress(TopologyError):
         changed = apply_change(examples.TOPOLOGY, change)

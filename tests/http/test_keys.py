@@ -480,12 +480,12 @@ async def test_a_write_accepts_an_etag_that_a_proxy_has_changed(tag: str) -> Non
 async def test_a_small_body_must_have_the_announced_digest(name: str) -> None:
     async with serving() as http:
         digest = f"sha-256=:{b64encode(sha256(b'value').digest()).decode()}:"
-        for body, given, status in (
+        for body, announced, status in (
             (b"value", digest, 201),
             (b"valve", digest, 400),
             (b"value", "sha-256=:AAAA:", 400),
             (b"value", "md5=:AAAA:", 200),
         ):
-            answer = await http.ask_with("PUT", "/v1/kv/k", body, {name: given})
+            answer = await http.ask_with("PUT", "/v1/kv/k", body, {name: announced})
             assert answer.status == status
         assert (await http.ask("GET", "/v1/kv/k")).body == b"value"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from types import SimpleNamespace
@@ -310,8 +309,7 @@ async def test_a_stream_that_falls_behind_catches_up_with_a_watch_of_its_own(
 
 
 async def test_a_value_that_json_cannot_hold_is_an_event_and_the_watch_continues() -> None:
-    depth = 700 if sys.version_info < (3, 12) else 1_000  # before, a level took two calls
-    deep = msgspec.Raw(b"\x91" * depth + b"\xc0")  # other programs can store it
+    deep = msgspec.Raw(b"\x91" * 1_000 + b"\xc0")  # other programs can store it
     async with running() as harness, harness.client() as good, stream(harness) as events:
         await events.message()
         await good.ask([Put(b"k", deep)])

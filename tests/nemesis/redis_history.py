@@ -108,7 +108,7 @@ class Customer:
                 answer = await self._exchange(cell, action.value)
             else:
                 answer = await self._run(cell, action.calls)
-        except (exceptions.ConnectionError, exceptions.TimeoutError):
+        except exceptions.ConnectionError, exceptions.TimeoutError:
             return  # it may have happened
         except ResponseError as error:
             event.refused = "may have been carried out" not in str(error)

@@ -78,5 +78,5 @@ def test_an_error_names_the_fault(state, name, rounds):
             if command.waits is not None:
                 command.waits(arguments)
             command.run(tx, *arguments)
-        except (RedisError, Missing):
+        except RedisError, Missing:
             pass

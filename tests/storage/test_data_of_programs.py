@@ -3,7 +3,6 @@
 `stores/programs.py` has filled the directories, with the real releases.
 """
 
-import sys
 import tarfile
 from datetime import date
 
@@ -23,7 +22,6 @@ from kvstore.storage.keyspace import ABOVE_ALL
 from kvstore.storage.opening import read_store
 from tests.storage.stores.programs import ITEMS, WEIGHTS, YEAR_2100_S, Name, cached_functions
 from tests.storage.test_formats import STORES
-from tests.support.archives import AS_DATA
 from tests.support.cluster_processes import make_cluster
 from tests.support.local_clusters import running
 from tests.support.model_files import content
@@ -39,7 +37,7 @@ of_all = pytest.mark.parametrize("release", ["0.3", "0.12", "0.13"])
 @pytest.fixture
 def directory(release, tmp_path):
     with tarfile.open(STORES / f"programs-{release}.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     return tmp_path / f"programs-{release}"
 
 
@@ -139,11 +137,10 @@ def test_a_result_that_was_cached_by_name_is_found_until_it_is_invalidated(db, r
 
 
 @since_0_12
-def test_a_result_that_was_cached_by_code_is_found_by_the_same_version_of_python(db, release):
+def test_a_result_that_another_version_of_python_has_cached_by_code_is_computed_again(db):
     price, _ = cached_functions(db)
-    computed_by = f"{release}.0" if sys.version_info[:2] == (3, 11) else kvstore.__version__
     found = price("tea", day=date(2027, 1, 5))
-    assert found == {"product": "tea", "currency": "EUR", "release": computed_by}
+    assert found == {"product": "tea", "currency": "EUR", "release": kvstore.__version__}
     assert price("tea", date(2027, 1, 6))["release"] == kvstore.__version__
 
 

@@ -15,7 +15,6 @@ from kvstore.cluster.replication.transaction_records import DECISIONS, INTENTS
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import ABOVE_ALL, PREFIX_BYTES
 from kvstore.storage.opening import read_store
-from tests.support.archives import AS_DATA
 from tests.support.waiting import wait_for
 
 STORES = Path(__file__).parent / "stores"
@@ -39,7 +38,7 @@ def listed(db: kvstore.Client) -> list[bytes]:
 @pytest.mark.parametrize("name", [*(f"format-{n}" for n in range(2, 6)), "primary-zone"])
 def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     directory = tmp_path / name
     with read_store(directory):
         pass
@@ -66,7 +65,7 @@ def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
 def test_a_store_of_format_6_finishes_its_transaction(tmp_path):
     """Its node stopped after the decision, when one of the two writes was still in an intent."""
     with tarfile.open(STORES / "format-6.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     directory = tmp_path / "format-6"
     with read_store(directory) as engine:
         hidden = engine.scan(Table.CONTENT, b"", ABOVE_ALL, limit=100)
@@ -79,7 +78,7 @@ def test_a_store_of_format_6_finishes_its_transaction(tmp_path):
 def test_the_choices_of_an_operator_stay(tmp_path):
     """0.13 made this store with `rebalance --copies 1`, and a gateway with `--spread 1`."""
     with tarfile.open(STORES / "choices.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     with kvstore.open(tmp_path / "choices", timeout=60) as db:
         keys = {key.encode() for key, _ in db.scan("{redis:")}
         assert db._driver.transport._node.membership.copies.known() == 1

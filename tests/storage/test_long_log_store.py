@@ -5,12 +5,11 @@ from itertools import islice
 
 import kvstore
 from tests.storage.test_formats import STORES
-from tests.support.archives import AS_DATA
 
 
 def test_a_watch_resumes_from_the_beginning_of_a_stored_long_log(tmp_path):
     with tarfile.open(STORES / "long-log.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     token = (tmp_path / "token").read_text()
     with kvstore.open(tmp_path / "long-log", timeout=60) as db:
         assert dict(db.scan()) == {f"{{t}}{number}": number for number in range(1, 400)}

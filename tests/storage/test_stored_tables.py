@@ -10,14 +10,13 @@ import kvstore
 from kvstore.recipes import Duplicate, IndexNotReady
 from tests.storage.stores.tables import MEMBERS, members
 from tests.storage.test_formats import STORES
-from tests.support.archives import AS_DATA
 from tests.support.waiting import WAIT_S
 
 
 @pytest.mark.parametrize("name", ["table-1", "programs-0.13"])
 def test_a_stored_table_is_read_and_continued(name, tmp_path):
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
-        archive.extractall(tmp_path, **AS_DATA)
+        archive.extractall(tmp_path)
     first, second, third = MEMBERS
     with kvstore.open(tmp_path / name, durability="os", timeout=WAIT_S) as db:
         table = members(db, "team")

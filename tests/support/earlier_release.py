@@ -58,8 +58,6 @@ def unpack(release: str, directory: Path, *paths: str) -> Path:
     if archive.returncode:
         raise SetupError(f"the history of this checkout lacks release {release}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        # Some Pythons 3.11 do not know this filter. The archive is our own.
-        files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(directory)
     return directory
 

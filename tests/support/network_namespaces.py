@@ -12,7 +12,6 @@ that does not exist. All this needs root, iproute2 and util-linux; see `availabl
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shutil
 import subprocess
@@ -41,7 +40,6 @@ UNUSED_HARDWARE_ADDRESS: Final = "02:00:00:00:00:00"
 SLOW: Final = ("netem delay 30ms 15ms", "tbf rate 2mbit burst 16kb latency 300ms")
 """Ways to slow a link down. The first one that the kernel supports is used."""
 
-_CLONE_NEWNET: Final = 0x4000_0000
 
 _previous: list[Path] = []
 """The namespace in which each open `Namespaces` was entered. The first one is the host's."""
@@ -191,18 +189,11 @@ def _current_namespace() -> Iterator[Path]:
 @contextmanager
 def _new_namespace() -> Iterator[Path]:
     """Move this thread into a new namespace, and yield the path to it."""
-    _call_libc("unshare", _CLONE_NEWNET)
+    os.unshare(os.CLONE_NEWNET)
     with _current_namespace() as namespace:
         yield namespace
 
 
 def _move_thread(namespace: Path) -> None:
     with namespace.open("rb") as file:
-        _call_libc("setns", file.fileno(), _CLONE_NEWNET)
-
-
-def _call_libc(function: str, *arguments: int) -> None:
-    """Call ``unshare`` or ``setns``, which `os` has only since Python 3.12."""
-    if ctypes.CDLL(None, use_errno=True)[function](*arguments) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{function}: {os.strerror(number)}")
+        os.setns(file, os.CLONE_NEWNET)

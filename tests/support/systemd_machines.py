@@ -1,9 +1,9 @@
 """Machines with systemd on this one, for what needs root, services and a reboot.
 
 Each has its own processes, network, users, and files below a folder of the test. Of this machine it
-has only ``/usr``, and cannot change it. It is reached as through ssh, by `SystemdMachines.ssh`,
-which needs no keys and no sshd. So a machine has what a new server has: Debian with Python, but
-without pip. All share ``/backups``, as they would a mounted bucket.
+has only ``/usr`` and Python, and cannot change them. It is reached as through ssh, by
+`SystemdMachines.ssh`, which needs no keys and no sshd. So a machine has what a new server has:
+Debian with Python, but without pip. All share ``/backups``, as they would a mounted bucket.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -27,7 +28,8 @@ mount --bind . .  # systemd wants a mount as its root
 cd "$1"
 mount --bind /usr usr
 mount -o remount,bind,ro usr
-mount -t tmpfs -o ro tmpfs usr/lib/python3.11/ensurepip  # Debian has it in a package of its own
+mount --bind -o ro "$3" usr/local
+mount -t tmpfs -o ro tmpfs usr/local/lib/python3.14/ensurepip  # Debian has a package for it
 mount --bind ../backups backups
 mount -t proc proc proc
 mount --bind proc/sys proc/sys
@@ -55,7 +57,7 @@ while [ "$1" = -o ]; do shift 2; done
 host=${1#*@}
 shift
 exec nsenter --target "$(cat "$(dirname "$0")/$host.pid")" --all --root \\
-    /usr/bin/env -C / -i HOME=/root PATH=/usr/sbin:/usr/bin /bin/sh -c "$*"
+    /usr/bin/env -C / -i HOME=/root PATH=/usr/sbin:/usr/bin:/usr/local/bin /bin/sh -c "$*"
 """
 
 SITECUSTOMIZE = """
@@ -86,7 +88,6 @@ def available() -> bool:
         network_namespaces.available()
         and all(map(shutil.which, tools))
         and Path("/usr/lib/systemd/systemd").exists()
-        and Path("/usr/bin/python3").exists()
     )
 
 
@@ -153,6 +154,7 @@ class SystemdMachines:
         command = [*self.network.prefix(number), "unshare", "--mount", "--uts", "--ipc"]
         command += ["--pid", "--cgroup", "--fork", "--kill-child"]
         command += ["bash", "-c", BOOT, "boot", str(self.root(host)), f"db{number}"]
+        command.append(sys.base_prefix)
         with (self._folder / f"{host}.log").open("ab") as log:
             boot = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._running[host] = boot

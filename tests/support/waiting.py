@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 WAIT_S = 100.0
 """For anything that must happen. Only a failing test waits so long."""
 
 
-def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float = WAIT_S) -> T:
+def wait_for[T](condition: Callable[[], T | None], what: str, timeout_s: float = WAIT_S) -> T:
     """Wait until a condition holds, and return its value.
 
     The pauses grow with the time that has passed: many conditions ask nodes, which need the

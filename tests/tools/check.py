@@ -68,7 +68,6 @@ MACHINES: Final = Need("root, iproute2 and systemd", systemd_machines.available)
 GUESTS: Final = Need(disk.NEEDS, disk.available)
 LLAMA: Final = Need("llama-server of llama.cpp", lambda: bool(shutil.which("llama-server")))
 BROWSER: Final = Need("chromium", lambda: any(map(shutil.which, ("chromium", "chromium-browser"))))
-CONDA: Final = Need("micromamba", lambda: bool(shutil.which("micromamba")))
 S3_SERVERS: Final = Need(
     "seaweedfs, minio-server and garage from conda-forge",
     lambda: all(map(shutil.which, ("weed", "minio", "garage"))),
@@ -86,10 +85,6 @@ LONGEST: Final = (
 NEMESIS: Final = f"{PYTHON} tests.nemesis.nemesis --seed {SEED}"
 
 OF_A_RELEASE: Final = {
-    **{
-        f"python3.{minor}": Part(f"USER_PYTHON=3.{minor} .ci/test", CONDA)
-        for minor in range(11, 15)
-    },
     "fuzz": Part(f"{PYTHON} tests.fuzz.fuzz --seed {SEED}"),
     "fuzz-http": Part(
         f'PYTHONPATH="$PWD/.venv/schemathesis" {PYTHON} tests.fuzz.http_api --seed {SEED}',
@@ -130,8 +125,9 @@ OF_A_RELEASE: Final = {
 }
 
 PARTS: Final = OF_A_RELEASE | {
-    # CI runs these two.
+    # CI runs these three.
     "lowest": Part(".ci/lowest"),
+    "newest": Part(".ci/newest -n 2"),
     "libraries": Part(
         f"{PYTEST} -n 2 -m libraries", installs="torch libraries queues time-machine-2 typescript"
     ),

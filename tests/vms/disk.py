@@ -44,7 +44,7 @@ LAST_SOURCE: Final = BUILT / "last" / "source"
 """The last release, from which the pods are upgraded."""
 
 _DEBIAN: Final = "bookworm"
-_KIND: Final = Kind(python="3.11", processor="x86_64", glibc="2.36")
+_KIND: Final = Kind(python="3.14", processor="x86_64", glibc="2.36")
 _PACKAGES: Final = (
     "systemd-sysv dbus openssh-server kmod procps iproute2 iptables curl e2fsprogs tiny-initramfs "
     "linux-image-cloud-amd64 containerd containernetworking-plugins podman podman-compose crun "
@@ -84,7 +84,7 @@ def build() -> None:
     product = _digest("kvstore", "cluster", "pyproject.toml", LOCK.name)
     settings = _digest("tests/vms/disk.py", "tests/vms/guest_files", "deploy/Containerfile")
     stages: dict[str, tuple[Callable[[], None], str]] = {
-        "debian": (_install_debian, f"{_DEBIAN} {_PACKAGES}"),
+        "debian": (_install_debian, f"{_DEBIAN} {_KIND.python} {_PACKAGES}"),
         "kubernetes": (_install_kubernetes, _KUBERNETES),
         "ringkv": (_install_ringkv, f"{_DEBIAN} {product}"),
         "last": (_install_last_release, f"{_DEBIAN} {product} {LAST_RELEASE}"),
@@ -108,7 +108,11 @@ def _install_debian() -> None:
         mkdir debian && cd debian
         mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
         unshare --fork --pid --mount-proc \\
-            debootstrap --variant=minbase --include=python3,python3-venv {_DEBIAN} python $mirror
+            debootstrap --variant=minbase {_DEBIAN} python $mirror
+        micromamba create --yes --always-copy --prefix "$PWD/local" --relocate-prefix /usr/local \\
+            --channel conda-forge python={_KIND.python}
+        cp -a local/lib python/usr/local
+        cp -a local/bin/python* python/usr/local/bin
         rm -rf python/var/cache/apt/archives/*.deb python/usr/share/{{doc,locale,info}}/*
         cp -a python system
         printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin system/usr/sbin/policy-rc.d
@@ -182,7 +186,7 @@ def _assemble_disk() -> None:
         cp -al ../../ringkv/dist root
         cp -al images/pod{INSTALLATION} opt
     """)
-    path = "/usr/sbin:/usr/bin"
+    path = "/usr/local/bin:/usr/sbin:/usr/bin"
     _write_image("base", f"docker.io/library/python:{_KIND.python}-slim", Env=[f"PATH={path}"])
     _write_image("pause", "localhost/pause:check", Entrypoint=["/pause", "-P"])
     (variables,) = re.findall(r"(?m)^ENV (.*)", (ROOT / "deploy/Containerfile").read_text())
@@ -241,7 +245,8 @@ def _shell(script: str, root: str | None = None) -> None:
     """Run a script in the folder `BUILT`, or with one of its folders as the root directory."""
     command = ["bash", "-euxo", "pipefail", "-c", script]
     if root is not None:
-        clean = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "DEBIAN_FRONTEND=noninteractive"]
+        clean = ["env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin"]
+        clean.append("DEBIAN_FRONTEND=noninteractive")
         command = [*clean, "unshare", "--fork", "--pid", "--mount-proc", "--root", root, *command]
     with _LOG.open("ab") as log:
         if subprocess.call(command, cwd=BUILT, stdout=log, stderr=log, umask=0o022):

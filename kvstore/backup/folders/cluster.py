@@ -139,7 +139,7 @@ class ClusterFolder:
             self._client.transact(change_if_locked)
         except LeaseLost:
             raise lock_lost(self) from None
-        except (BadRequest, Unavailable):
+        except BadRequest, Unavailable:
             return False
         return True
 

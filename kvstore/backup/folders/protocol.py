@@ -6,7 +6,7 @@ from asyncio import CancelledError
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import IO, TYPE_CHECKING, Protocol, TypeVar
+from typing import IO, TYPE_CHECKING, Protocol
 
 from kvstore.backup.folders.names import ENDING, MARKER, SUBFOLDERS
 from kvstore.errors import SetupError, Unavailable
@@ -14,10 +14,6 @@ from kvstore.errors import SetupError, Unavailable
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
-
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class FolderUnavailable(Unavailable):
@@ -123,12 +119,14 @@ def interruptible(folder: _Cancellable) -> Iterator[None]:
     """On Ctrl-C, end the retries and transfers of other threads, so that they can be joined."""
     try:
         yield
-    except (KeyboardInterrupt, CancelledError):
+    except KeyboardInterrupt, CancelledError:
         folder.cancel_transfers()
         raise
 
 
-def read_ahead(folder: BackupFolder, read: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+def read_ahead[T, R](
+    folder: BackupFolder, read: Callable[[T], R], items: Iterable[T]
+) -> Iterator[R]:
     """Yield ``read(item)`` for each item in order, with as many threads as suit the folder."""
     if folder.reads_at_once == 1:
         yield from map(read, items)

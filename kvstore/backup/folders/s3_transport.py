@@ -20,7 +20,7 @@ import sys
 import time
 from concurrent.futures import wait
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from botocore import exceptions
 from botocore.httpsession import URLLib3Session
@@ -43,8 +43,6 @@ BLOCK_BYTES: Final = 32 << 10
 
 CONNECTION_AGE_S_MAX: Final = 60.0
 """Older connections are not reused: a firewall may have dropped an idle one without notice."""
-
-T = TypeVar("T")
 
 
 class Transport:
@@ -120,7 +118,7 @@ class Transport:
         self._closed_at = time.monotonic()
         self._http.close()
 
-    def _wait_for(self, work: Callable[[], T]) -> T:
+    def _wait_for[T](self, work: Callable[[], T]) -> T:
         running = on_daemon_thread(work, "S3 request")
         while not wait([running], CANCELLED_TIMEOUT_S).done:
             if self._cancelled.is_set():

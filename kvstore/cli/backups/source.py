@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,10 +13,8 @@ if TYPE_CHECKING:
 
     from kvstore.backup.opened import BackupClient
 
-_F = TypeVar("_F", bound="Callable[..., Any]")
 
-
-def backup_options(command: _F) -> _F:
+def backup_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options ``--backup`` and ``--at``, for `chosen_backup`."""
     command = click.option(
         "--at",

@@ -75,7 +75,7 @@ def value_rows(
                     yield piece_bytes(form, key, content.entry, offset, piece)
                     offset += len(piece)
             return
-        except (FileNotFoundError, ValueReplaced, WrongType):
+        except FileNotFoundError, ValueReplaced, WrongType:
             begin_again()
             done = 0
             found = values.get_entry(key)

@@ -85,7 +85,7 @@ class ControlServer:
                 note = await asyncio.to_thread(
                     _run_action, controls, order["action"], order["node"]
                 )
-            except (ValueError, TypeError, KeyError, RecursionError):
+            except ValueError, TypeError, KeyError, RecursionError:
                 text = "There is no such action or node."
                 return web.json_response({"note": text}, status=400, headers=headers)
             return web.json_response({"note": note}, headers=headers)

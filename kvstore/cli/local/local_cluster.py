@@ -182,7 +182,7 @@ class LocalNode:
         try:
             with self.open(path, timeout_s or HTTP_TIMEOUT_S) as answer:
                 return json.load(answer)
-        except (OSError, urllib.error.URLError, ValueError):
+        except OSError, urllib.error.URLError, ValueError:
             return None
 
     def open(self, path: str, timeout_s: float) -> Any:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import io
-import sys
 from collections.abc import Coroutine, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import flows
 from kvstore.client.large_values.downloads import Content, Reading
@@ -19,7 +17,7 @@ from kvstore.cluster.records import is_manifest
 from kvstore.errors import KVError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Mapping
+    from collections.abc import Generator, Mapping
     from types import TracebackType
 
     from kvstore.client.async_driver import AsyncDriver
@@ -192,10 +190,9 @@ class AsyncValueWriter:
 
 
 AsyncValueFile = AsyncValueReader | AsyncValueWriter
-File = TypeVar("File", bound=AsyncValueFile, covariant=True)
 
 
-class Opening(Coroutine[Any, Any, File]):
+class Opening[File: AsyncValueFile](Coroutine[Any, Any, File]):
     """The result of `AsyncClient.open`, for use with either ``await`` or ``async with``.
 
     Both open the file; ``async with`` also closes it. The object is a proxy of the coroutine that
@@ -235,15 +232,6 @@ class Opening(Coroutine[Any, Any, File]):
 
     async def __aexit__(self, *exception: Any) -> None:
         await self._file.__aexit__(*exception)
-
-
-def mark_coroutine_function(function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
-    """Let `inspect.iscoroutinefunction` recognise a plain function that returns a coroutine."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:  # Python 3.11 checks this flag, which does not change how a function runs
-        code = function.__code__
-        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
 
 
 async def open_value(

@@ -174,7 +174,7 @@ class Content:
         records = [memoryview(each.record) for each in outcomes if type(each) is Found]
         try:
             pieces = [_decode(decode_record(cast("bytes", each)).value) for each in records]
-        except (RecordError, DecodeError):
+        except RecordError, DecodeError:
             return None
         part = pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
         return part if len(part) == self._manifest.part_size(number) else None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.client.exchange import NotSent
 from kvstore.client.transport.names import is_numeric, looked_up, may_be_several_nodes
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from kvstore.client.transport.names import AddressInfos
-
-Protocol = TypeVar("Protocol", bound=asyncio.BaseProtocol)
 
 
 class _Resolved(str):
@@ -57,7 +55,7 @@ async def nodes_behind(address: str) -> list[str]:
     return nodes
 
 
-async def first_to_accept(
+async def first_to_accept[Protocol: asyncio.BaseProtocol](
     nodes: list[str],
     connect: Callable[[str], Awaitable[Protocol | NotSent]],
     close: Callable[[Protocol], None],
@@ -115,7 +113,7 @@ def _failure_order(failure: NotSent) -> tuple[bool, ...]:
     return failure.permanent, not failure.of_credentials, not failure.refused
 
 
-async def dial_async(
+async def dial_async[Protocol: asyncio.BaseProtocol](
     address: str, make: Callable[[], Protocol], context: ssl.SSLContext | None = None
 ) -> tuple[asyncio.BaseTransport, Protocol]:
     """Connect to ``host:port`` on an event loop. The caller sets the time limit.

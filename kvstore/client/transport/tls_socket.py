@@ -36,7 +36,7 @@ class TlsSocket(ssl.SSLSocket):
                 if RECORD_BYTES * (len(received) + 1) > buflen:
                     break
                 received.append(super().recv(RECORD_BYTES))
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             if not received:
                 raise BlockingIOError from None
         return received[0] if len(received) == 1 else b"".join(received)
@@ -48,7 +48,7 @@ class TlsSocket(ssl.SSLSocket):
         try:
             while filled < len(room) and (size := super().recv_into(room[filled:])):
                 filled += size
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             if not filled:
                 raise BlockingIOError from None
         return filled
@@ -60,7 +60,7 @@ class TlsSocket(ssl.SSLSocket):
         """
         try:
             return super().send(data, flags, **more)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from asyncio import Semaphore, Task, get_running_loop, shield, sleep, wait
 from contextlib import asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 from weakref import finalize
 
 from kvstore.client.exchange import Exchange, Listen
-from kvstore.client.outcomes import V
 from kvstore.client.watch.resets import FETCH_WAIT_S, AwaitFetch
 from kvstore.client.watch.watch import FOREVER_S, WatchEvent, checked_seconds, event_of
 from kvstore.common.tasks import start_awaited
@@ -24,8 +23,6 @@ if TYPE_CHECKING:
     from kvstore.client.watch.session import WatchFlow, WatchSession
 
 
-T = TypeVar("T")
-
 BEGINNING_MAX = 8
 """Maximum number of watches over all slots that an asyncio client starts concurrently. Each takes
 about 10 ms of the event loop's time, so hundreds at once would all time out."""
@@ -35,7 +32,7 @@ _PERMIT_S = 0.25
 takes longer is waiting for a node, so the next watch may start."""
 
 
-class AsyncWatch(Generic[V]):
+class AsyncWatch[V = Any]:
     """An async iterator over the changes of the keys with a prefix. Made by ``AsyncClient.watch``.
 
     The watch starts in the background as soon as it is created, or on first use if no event loop is
@@ -165,7 +162,7 @@ class AsyncWatch(Generic[V]):
             self._links.close()
             self._links = None
 
-    async def _drive(self, flow: WatchFlow[T]) -> T | None:
+    async def _drive[T](self, flow: WatchFlow[T]) -> T | None:
         """Run a `WatchSession` generator, performing the I/O steps that it yields.
 
         Return the generator's result, or None if the watch is closed first.

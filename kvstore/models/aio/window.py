@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.models.concurrency import AsyncJob
 from kvstore.models.parts import PART_BYTES_MAX
@@ -11,7 +11,6 @@ from kvstore.models.parts import PART_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 60.0
 """Timeout in seconds for the transfer of one part of a file.
@@ -23,7 +22,7 @@ _BYTES_MAX: Final = 3 * PART_BYTES_MAX
 _JOBS_MAX: Final = 12
 
 
-class AsyncWindow(Generic[T]):
+class AsyncWindow[T]:
     """Runs a bounded number of jobs concurrently, and passes their results to a callback in order.
 
     At the end of its ``with`` block all jobs have ended, except after Ctrl-C. The first failure

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import uuid
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.recipes.sync import Lease
 
-T = TypeVar("T")
 
 _LEASE_TTL_S: Final = 30.0
 _PAGE_KEYS: Final = 1_000
@@ -68,7 +67,7 @@ class Records:
         """Read a model's `Index` (its revisions and aliases); empty if there is no such model."""
         return decode_index(name, self._client.get(index_key(name)))
 
-    def change(self, name: str, change: Callable[[Index], T]) -> T:
+    def change[T](self, name: str, change: Callable[[Index], T]) -> T:
         """Atomically update a model's `Index` (its revisions and aliases).
 
         ``change`` modifies the index in place, and is called again after a conflict. The result of

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.models.concurrency import Job
 from kvstore.models.parts import PART_BYTES_MAX
@@ -12,7 +12,6 @@ from kvstore.models.parts import PART_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 60.0
 """Timeout in seconds for the transfer of one part of a file.
@@ -24,7 +23,7 @@ _BYTES_MAX: Final = 3 * PART_BYTES_MAX
 _JOBS_MAX: Final = 12
 
 
-class Window(Generic[T]):
+class Window[T]:
     """Runs a bounded number of jobs concurrently, and passes their results to a callback in order.
 
     At the end of its ``with`` block all jobs have ended, except after Ctrl-C. The first failure

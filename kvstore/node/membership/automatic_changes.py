@@ -151,7 +151,7 @@ class AutomaticChanges:
             try:
                 hello = self._membership.hello("node")
                 answer = await ask(member.address, hello, TopologyQuery(), self._dialler)
-            except (OSError, TimeoutError, KVError):
+            except OSError, TimeoutError, KVError:
                 return None
             if answer != expected:
                 return None

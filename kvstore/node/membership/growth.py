@@ -126,7 +126,7 @@ class Growth:
         query = ReportQuery(id=1, since_s=now_s)
         try:
             answer = await ask(node.address, hello, query, self._deps.dialler, TIMEOUT_MS / 1_000)
-        except (OSError, SetupError):
+        except OSError, SetupError:
             return None
         if not isinstance(answer, Report):
             return None

@@ -165,7 +165,7 @@ async def _exchange_addresses(
         answer = await ask(address, hello, TopologyQuery(), dialler)
         document = answer.topology if isinstance(answer, TopologyDocument) else b""
         known = decode_topology(document)
-    except (OSError, SetupError, TopologyError):
+    except OSError, SetupError, TopologyError:
         return 0, set()
     reached = links.names()
     return welcome.node, {node.address for node in known.nodes if reached.get(node.id) is False}

@@ -17,7 +17,7 @@ disagree. Each fact comes from the node that knows it best:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -559,11 +559,12 @@ def _row(
     clock_offsets_ms: Mapping[str, int],
 ) -> NodeRow:
     report = reports.get(member.name)
-    known = msgspec.structs.asdict(member) | {"state": state, "slots_led": led}
+    known: dict[str, Any] = msgspec.structs.asdict(member) | {"state": state, "slots_led": led}
+    known["slots_held"] = 0 if report is None else report.figures.slots_held
     if report is None:
-        return NodeRow(**known | {"slots_held": 0})
+        return NodeRow(**known)
     return NodeRow(
-        **known | {"slots_held": report.figures.slots_held},
+        **known,
         figures=report.figures,
         stops_slots=stops[member.name],
         unlinked=report.unlinked,

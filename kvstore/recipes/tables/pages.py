@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client.lowlevel import V
 from kvstore.errors import BadRequest
 from kvstore.recipes.tables.indexes import successor
 
@@ -13,7 +12,7 @@ if TYPE_CHECKING:
     from kvstore.recipes.tables.schema import Schema
 
 
-class TablePage(NamedTuple, Generic[V]):
+class TablePage[V = Any](NamedTuple):
     """One page of a table's records, in the order of an index.
 
     Attributes:

@@ -1,5 +1,7 @@
 """The messages between a gateway and its Lua processes."""
 
+# ruff: noqa: TC001, TC003 - msgspec reads the annotations
+
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Self
 
@@ -79,7 +81,7 @@ class Needs(NamedTuple):
         self.prefixes.update(other.prefixes)
         self.channels.update(other.channels)
 
-    def without(self, state: State) -> "Needs":
+    def without(self, state: State) -> Needs:
         """Return the keys, pages and key listings that were requested but are not in `state`."""
         return Needs(
             names={name for name in self.names if name not in state.heads},

@@ -16,9 +16,7 @@ a script waits, some process is STARTING or BUSY, so that an event will come.
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Final, Generic, TypeVar
-
-P = TypeVar("P")
+from typing import Final
 
 PROCESSES_MAX: Final = 4
 
@@ -51,7 +49,7 @@ TRANSITIONS: Final = {
 }
 
 
-class PoolState(Generic[P]):
+class PoolState[P]:
     """Tracks the lifecycle phase of each process in a pool of Lua processes."""
 
     def __init__(self) -> None:

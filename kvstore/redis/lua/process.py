@@ -265,7 +265,7 @@ class Processes:
             return
         try:
             process.receive(0)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._end(process)
             self._on_failed_start("it exited before it was ready")
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import OrderedDict
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.redis.errors import RedisError
 
@@ -19,10 +19,8 @@ USED_CURSORS_MAX: Final = 10_000
 CURSOR_MAX: Final = 10**14 - 1
 """The highest cursor number. Lua formats numbers of up to 14 digits exactly."""
 
-T = TypeVar("T")
 
-
-class BoundedCache(Generic[T]):
+class BoundedCache[T]:
     """A cache of byte strings that evicts the oldest ones first.
 
     It holds at most `most` values, and at most `CACHED_BYTES_MAX` bytes in total.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.redis.errors import RedisError
 
@@ -10,9 +10,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from kvstore.common.redis_keys import PageId
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class Missing(Exception):
@@ -53,7 +50,7 @@ class Missing(Exception):
         return len(self.names) + len(self.pages) + len(self.prefixes) + len(self.absences)
 
 
-def each(run: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def each[T, R](run: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Call a function for all items, continuing after a cache miss.
 
     Raises:

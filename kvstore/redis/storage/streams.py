@@ -181,7 +181,7 @@ def read_id(text: bytes, number: int = 0) -> bytes:
         if not time.isdigit() or (dash and not rest.isdigit()):
             raise ValueError
         return pack_id(int(time), int(rest) if dash else number)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise RedisError("ERR Invalid stream ID specified as stream command argument") from None
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import secrets
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.common.redis_keys import ALL, ID_BYTES, NAME_BYTES_MAX, Collection, Head, Node, PageId
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
     from kvstore.common.redis_keys import Ref, Watched
 
-
-T = TypeVar("T")
 
 MANY_PAGES: Final = 256
 """Fewer short pages than this always fit into a batch, so their bytes are not counted."""
@@ -171,7 +169,7 @@ class Transaction:
         self.messages += inner.messages
         self.filled |= inner.filled
 
-    def execute(self, run: Callable[[Transaction], T]) -> T:
+    def execute[T](self, run: Callable[[Transaction], T]) -> T:
         """Run the command `run` in this transaction, and return its result.
 
         Raises:

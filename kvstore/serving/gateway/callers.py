@@ -22,7 +22,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.lowlevel import StreamTransport, parse_url
@@ -36,7 +36,6 @@ from kvstore.values.codec import check_key
 
 log = get_logger(__name__)
 
-T = TypeVar("T")
 
 ANYBODY: Final = "anybody"
 """The caller name under which usage is counted if the gateway requires no API keys."""
@@ -338,7 +337,7 @@ def _probe_of(record: str) -> str:
     return f"{record}?"
 
 
-def _cache_put(known: dict[str, T], name: str, value: T) -> T | None:
+def _cache_put[T](known: dict[str, T], name: str, value: T) -> T | None:
     """Add an entry to a cache. If that evicts the oldest entry, return its value."""
     known[name] = value
     if len(known) <= _CACHE_ENTRIES_MAX:

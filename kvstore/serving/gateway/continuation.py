@@ -158,7 +158,7 @@ class Continuation:
             if usage := event.get("usage"):  # the engine counts the text so far as prompt
                 usage["prompt_tokens"] -= self.prefilled_tokens
                 usage["completion_tokens"] += self.prefilled_tokens
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             return data  # an unknown format
         return json.dumps(event, separators=(",", ":")).encode()
 

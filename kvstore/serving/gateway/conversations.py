@@ -15,14 +15,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-T = TypeVar("T")
 
 SESSION_HEADERS: Final = ("x-session-id", "session-id", "session_id")
 """Request headers that can carry a session id. They are in lower case, as in gRPC metadata."""
@@ -94,7 +93,7 @@ def conversation_of(body: Mapping[str, msgspec.Raw], headers: Mapping[str, str])
     """Extract the features that identify a request's conversation, for any API endpoint."""
     try:
         return _from_session_id(body, headers) or _from_content(body)
-    except (ValueError, RecursionError):  # the engine will report the malformed request
+    except ValueError, RecursionError:  # the engine will report the malformed request
         return Conversation("")
 
 
@@ -222,7 +221,7 @@ def _add_and_count(seen: OrderedDict[str, tuple[str, ...]], key: str, value: str
     return len(_cache_put(seen, key, values))
 
 
-def _cache_put(recent: OrderedDict[str, T], key: str, value: T) -> T:
+def _cache_put[T](recent: OrderedDict[str, T], key: str, value: T) -> T:
     recent[key] = value
     recent.move_to_end(key)
     if len(recent) > _CACHE_ENTRIES_MAX:

@@ -115,7 +115,7 @@ class Gateway:
             status = problem.status
             problem.sequence_number = exchange.next_sequence_number
             raise
-        except (ClientLeft, asyncio.CancelledError):
+        except ClientLeft, asyncio.CancelledError:
             status = HTTPStatus.OK if exchange.is_finished else CLIENT_LEFT
             raise
         else:

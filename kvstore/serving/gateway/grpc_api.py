@@ -135,7 +135,7 @@ async def _answer(
     except Problem as problem:
         trailing = tuple((name.lower(), value) for name, value in problem.headers.items())
         await context.abort(_code(problem.status), str(problem), trailing)
-    except (ClientLeft, TimeoutError):
+    except ClientLeft, TimeoutError:
         context.set_code(grpc.StatusCode.DEADLINE_EXCEEDED)
         context.set_details("the client sent or read nothing for too long")
 

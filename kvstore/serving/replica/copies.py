@@ -42,7 +42,7 @@ class Copies:
         """
         try:
             return await self._registry.hold(self._model, number)
-        except (KVError, OSError):
+        except KVError, OSError:
             with suppress(KVError, OSError):
                 return await self._hold_offline(number)
             raise

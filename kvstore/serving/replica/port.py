@@ -90,7 +90,7 @@ async def _forward(request: web.Request, body: bytes, engine: Engine) -> web.Str
         try:
             await response.prepare(request)
             await _copy(answer, response, engine)
-        except (aiohttp.ClientError, ConnectionError):
+        except aiohttp.ClientError, ConnectionError:
             if request.transport is not None:  # otherwise the gateway has disconnected
                 engine.suspect()
                 request.transport.close()  # the gateway must see that the body is incomplete

@@ -459,7 +459,7 @@ class Replica:
                     await self._trials.record_probe(engine.revision, alias, engine.probe)
                     await self._trials.accept(engine.revision)
                     return
-                except (Unavailable, OutcomeUnknown):
+                except Unavailable, OutcomeUnknown:
                     await asyncio.sleep(_POLL_S)
                 except KVError as error:
                     log.warning("cannot record the served revision", why=str(error))

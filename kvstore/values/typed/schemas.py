@@ -197,7 +197,7 @@ class _Snapshot:
     def __init__(self, stored: Any) -> None:
         try:
             self.packed: bytes | None = pack(stored)
-        except (TypeError, ValueError, OverflowError):  # an outer validator has converted it
+        except TypeError, ValueError, OverflowError:  # an outer validator has converted it
             self.packed = encoded(stored)
 
     def __repr__(self) -> str:

@@ -41,7 +41,7 @@ def read_union(members: list[Member], stored: Any, library: Reader | None = None
     """
     try:
         packed = pack(stored)
-    except (TypeError, ValueError, OverflowError):  # an outer validator has converted it
+    except TypeError, ValueError, OverflowError:  # an outer validator has converted it
         assert library is not None
         return library(stored)
     fits = []

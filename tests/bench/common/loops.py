@@ -21,14 +21,13 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cache
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from tests.bench.common.figures import Timing, calls_needed, timing_of
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-T = TypeVar("T")
 
 Call = Callable[[], Awaitable[object]]
 CallContext = AbstractAsyncContextManager[Call]
@@ -101,7 +100,7 @@ def at_half_of_peak(opened: CallContext, seconds: float) -> Timing:
     return _run(run(), seconds)
 
 
-def run_async(work: Awaitable[T], timeout_s: float | None = None) -> T:
+def run_async[T](work: Awaitable[T], timeout_s: float | None = None) -> T:
     """Run work on the event loop of all phases, so that connections can stay open between them."""
     return _runner().run(asyncio.wait_for(work, timeout_s))
 

@@ -146,7 +146,7 @@ class Postgres:
         try:
             while len(self._pool.idle) < TASKS:
                 self._pool.idle.append(run_async(asyncpg.connect(self._url, ssl=False)))
-        except (OSError, asyncpg.CannotConnectNowError):
+        except OSError, asyncpg.CannotConnectNowError:
             return False
         return True
 

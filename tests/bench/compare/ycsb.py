@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.bench.common.loops import Call
     from tests.bench.compare.store import Load, Phase
 
-    Steps = Generator[tuple[str, Any], None, None]
+    Steps = Generator[tuple[str, Any]]
 
 MIXES: Final = {
     "A": {"read": 50, "update": 50},

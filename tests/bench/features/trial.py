@@ -8,7 +8,7 @@ import resource
 import time
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import psutil
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from tests.bench.features.stores import Access
 
-T = TypeVar("T")
 
 ROUNDS: Final = 5
 SLOW_US: Final = 1e6
@@ -64,7 +63,7 @@ class Trial:
         self._seconds = seconds
         self._pids = _with_children(access.pids)
 
-    def time(self, call: Callable[[], T], before: Callable[[], object] | None = None) -> T:
+    def time[T](self, call: Callable[[], T], before: Callable[[], object] | None = None) -> T:
         """Measure a call in several rounds, keep the median, and return the last result.
 
         The first call is a warm-up. ``before`` runs before each call, and is not timed.
@@ -110,7 +109,7 @@ class Trial:
             self._access.filled.add(prefix)
         return prefix
 
-    def _round(
+    def _round[T](
         self, call: Callable[[], T], before: Callable[[], object] | None, seconds: float
     ) -> tuple[Cost, T]:
         """Repeat a call for some time, and at least once."""

@@ -82,7 +82,7 @@ async def _http_client(stack: AsyncExitStack, url: str, timeout_s: float) -> Cal
             async with asyncio.timeout(timeout_s):
                 answer = await session.put(f"/v1/kv/{keys[0]}", data=VALUE)
                 await answer.read()
-        except (TimeoutError, aiohttp.ClientError):
+        except TimeoutError, aiohttp.ClientError:
             return "unknown"
         if answer.ok:
             return "success"

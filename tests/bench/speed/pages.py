@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from tests.bench.common.figures import timing_of
 from tests.bench.common.loops import PhaseFailed
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     Round = Callable[[], Timing]
 
-T = TypeVar("T")
 
 CALLS: Final = 50
 """Number of batches or prefixes in a round."""
@@ -99,7 +98,9 @@ def _read_page(client: Client, start: str) -> None:
     assert len(page) == PAGE_KEYS
 
 
-def _timed(call: Callable[[T], object], arguments: Sequence[T], keys_per_call: int = 1) -> Timing:
+def _timed[T](
+    call: Callable[[T], object], arguments: Sequence[T], keys_per_call: int = 1
+) -> Timing:
     """Make one call for each argument."""
     latencies_s = []
     for argument in arguments:

@@ -12,7 +12,6 @@ from zipfile import ZipFile
 import aiohttp
 import pytest
 
-from tests.support.archives import AS_DATA
 from tests.support.local_clusters import free_ports
 from tests.support.paths import ROOT
 
@@ -48,7 +47,7 @@ def build(kind, source, target):
 def wheel(tmp_path_factory):
     """The wheel that is built from the sdist, as `pip install` of an sdist does it."""
     directory = tmp_path_factory.mktemp("build")
-    shutil.unpack_archive(build("sdist", ROOT, directory / "sdist"), directory, **AS_DATA)
+    shutil.unpack_archive(build("sdist", ROOT, directory / "sdist"), directory)
     (source,) = directory.glob("ringkv-*")
     return build("wheel", source, directory / "wheel")
 

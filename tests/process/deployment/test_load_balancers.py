@@ -67,7 +67,7 @@ class Caller(http.client.HTTPSConnection):
             self.request(method, f"{target}?timeout=60", body, self.login | (headers or {}))
             answer = self.getresponse()
             return answer.status, answer.read(), answer.headers["ETag"]
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.close()
             return NO_ANSWER, b"", None
 

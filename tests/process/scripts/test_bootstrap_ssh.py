@@ -132,7 +132,7 @@ def test_what_a_machine_lacks_is_named(server, operator):
     assert failure().startswith("there is no kvstore")
     assert failure("--remote-dir", "/dev/null/x").startswith("a folder cannot be created")
     server.write("id", "echo 1000")
-    assert failure("--service").startswith("A node needs Python 3.11 to 3.14")
+    assert failure("--service").startswith("A node needs Python 3.14")
     server.write("python3", "true")
     assert failure("--service").startswith("the user cannot become root")
     assert failure("--ssh", "no-such-ssh").startswith("there is no no-such-ssh on your own")

@@ -44,7 +44,7 @@ class JobModel:
         self.excuses.add(excuse)
         try:
             yield
-        except (Unavailable, recipes.JobLost, recipes.LeaseLost):
+        except Unavailable, recipes.JobLost, recipes.LeaseLost:
             self.excuses.remove(excuse)
             raise
 
@@ -147,7 +147,7 @@ class Letter:
                 await getattr(self.job, name)()
             except Unavailable:
                 continue
-            except (KVError, asyncio.CancelledError):
+            except KVError, asyncio.CancelledError:
                 self.is_unsettled |= self in self.model.excuses
                 raise
             if name == "retry":

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from kvstore.client.aio import AsyncClient
 from kvstore.client.core import ClientCore
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from tests.simulation.runtime.network import Network
     from tests.simulation.runtime.process_loop import Universe
 
-T = TypeVar("T")
 
 PORT, HTTP_PORT = 7401, 8401
 SPARES = 2
@@ -243,7 +242,7 @@ class Machine:
         return self.process is not None
 
 
-async def _beside(disk: Disk, function: Callable[..., T], *arguments: Any) -> T:
+async def _beside[T](disk: Disk, function: Callable[..., T], *arguments: Any) -> T:
     """Compute at once what a real node computes in a thread; only files take their time."""
     await asyncio.sleep(0)
     result = function(*arguments)

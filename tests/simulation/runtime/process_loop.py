@@ -23,7 +23,7 @@ import inspect
 from asyncio import events
 from collections import deque
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.client.transport import dialling
 from kvstore.client.transport.dialling import resolve_async
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     from tests.simulation.runtime.network import Network
 
-T = TypeVar("T")
 
 ITERATION_S = 20e-6
 HANDLE_S = 5e-6
@@ -178,7 +177,7 @@ class Process:
         """Moments for which the universe has already scheduled an iteration."""
         self.in_iteration = False
 
-    def run_within(self, function: Callable[[], T]) -> T:
+    def run_within[T](self, function: Callable[[], T]) -> T:
         """Call a function as if this loop were running it."""
         before = events._get_running_loop()
         events._set_running_loop(self._as_loop)
@@ -187,7 +186,7 @@ class Process:
         finally:
             events._set_running_loop(before)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task from outside."""
         return self.run_within(lambda: self.create_task(coroutine))
 
@@ -284,7 +283,7 @@ class Process:
                 function(*callback.args)
             else:
                 context.run(function, *callback.args)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as error:
             self.call_exception_handler({"exception": error})

@@ -68,7 +68,7 @@ def test_each_job_is_done_and_no_failing_one_holds_up_the_others(seeds):
                         if job.value == "bad":
                             raise ValueError(job.value)
                     done[job.value] += 1
-                except (ValueError, recipes.JobLost):
+                except ValueError, recipes.JobLost:
                     pass
                 except KVError:
                     await asyncio.sleep(0.1)
