@@ -24,7 +24,7 @@ def build_version(root: Path = Path(__file__).parents[1]) -> str:
 
     try:
         commit, changes = git("rev-parse", "HEAD").decode()[:9], git("diff-index", "-p", "HEAD")
-    except OSError, subprocess.CalledProcessError:
+    except (OSError, subprocess.CalledProcessError):
         return str(number)
     changed = f".d{hashlib.sha256(changes).hexdigest()[:6]}" if changes else ""
     return f"{number}+g{commit}{changed}"

@@ -1,5 +1,6 @@
 """A build has the release's number, and builds of different sources can be told apart."""
 
+import ast
 import re
 import shutil
 import subprocess
@@ -9,6 +10,7 @@ import pytest
 
 import kvstore
 from scripts.build_version import build_version
+from tests.support.paths import ROOT
 
 
 def project(folder):
@@ -42,3 +44,7 @@ def test_commits_and_changes_have_versions_of_their_own(tmp_path):
     git("commit", "--no-gpg-sign", "-am", "second")
     assert len({*versions, build_version(tmp_path)}) == 4
     assert build_version(project(tmp_path / "archive")) == "7.1.0"
+
+
+def test_an_older_python_can_read_it_so_that_pip_names_the_required_one():
+    ast.parse((ROOT / "scripts/build_version.py").read_text(), feature_version=(3, 9))
