@@ -44,6 +44,9 @@ BLOCK_BYTES: Final = 32 << 10
 CONNECTION_AGE_S_MAX: Final = 60.0
 """Older connections are not reused: a firewall may have dropped an idle one without notice."""
 
+_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}
+"""`socket` lacks this constant if Python was built with old headers, as conda-forge's is."""
+
 
 class Transport:
     """The connections to one server. This is thread-safe.
@@ -136,9 +139,9 @@ class Transport:
 
 def _socket_options() -> list[tuple[int, int, int]]:
     options: list[tuple[int, int, int]] = [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
-    if sys.platform != "win32":
-        with suppress(AttributeError, OSError), socket.socket() as probe:  # some systems lack it
-            short_queue = (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BLOCK_BYTES)
+    if sys.platform in _TCP_NOTSENT_LOWAT:
+        with suppress(OSError), socket.socket() as probe:  # some sandboxes lack it
+            short_queue = (socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT[sys.platform], BLOCK_BYTES)
             probe.setsockopt(*short_queue)
             options.append(short_queue)
     return options
