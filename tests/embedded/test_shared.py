@@ -422,6 +422,10 @@ def starts_a_python_that_fails(path):
     os.environ["PYTHONHASHSEED"] = "not a number"
     return kvstore.open(path, timeout=100)
 
+def is_frozen(path):
+    sys.frozen = True
+    return kvstore.open(path, timeout=100)
+
 def has_no_child_to_wait_for(path):
     db = kvstore.open(path, timeout=100)
     try:
@@ -431,12 +435,15 @@ def has_no_child_to_wait_for(path):
 
 def work(opens):
     global db
-    db = opens(f"{sys.argv[1]}/{opens.__name__}")
-    print(db.incr("n"), flush=True)
+    try:
+        db = opens(f"{sys.argv[1]}/{opens.__name__}")
+        print(db.incr("n"), flush=True)
+    except kvstore.SetupError as error:
+        print(error, flush=True)
 
 kvstore.open(f"{sys.argv[1]}/parent").close()
 sys.stderr = sys.stdout
-for opens in (cannot_run_python, starts_a_python_that_fails, has_no_child_to_wait_for):
+for opens in (cannot_run_python, starts_a_python_that_fails, is_frozen, has_no_child_to_wait_for):
     worker = multiprocessing.get_context("fork").Process(target=work, args=(opens,))
     worker.start()
     worker.join()
@@ -444,14 +451,11 @@ for opens in (cannot_run_python, starts_a_python_that_fails, has_no_child_to_wai
 
 
 @pytest.mark.long
-def test_forked_workers_that_never_close_work_as_without_an_owner(tmp_path, monkeypatch):
+def test_a_forked_worker_that_cannot_start_an_owner_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONWARNINGS", "ignore::DeprecationWarning")  # a fork with threads
     lines = python(UNUSUAL_WORKERS, tmp_path).splitlines()
-    assert ["warning" if "may hang" in line else line for line in lines] == [
-        *("warning", "1"),
-        *("warning", "1"),
-        "1",
-    ]
+    assert ["spawn start method" in line for line in lines] == [True, True, True, False]
+    assert lines[-1] == "1"
 
 
 def test_a_network_file_system_gets_a_warning(folder, monkeypatch, caplog):
