@@ -4,6 +4,7 @@ import json
 import re
 import socket
 import subprocess
+import urllib.error
 import urllib.request
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -30,11 +31,12 @@ def engine(folder, port, **facts):
 def test_it_serves_whenever_its_engine_runs(url, db, tmp_path):
     def answers_as(name):
         body = json.dumps({"model": name, "prompt": "Hi"}).encode()
-        with (
-            suppress(OSError),
-            urllib.request.urlopen(f"{gateway.url}/v1/completions", body) as answer,
-        ):
-            return json.load(answer)["model"] == name
+        with suppress(OSError):
+            try:
+                with urllib.request.urlopen(f"{gateway.url}/v1/completions", body) as answer:
+                    return json.load(answer)["model"] == name
+            except urllib.error.HTTPError as error:
+                error.close()
         return False
 
     def is_away():

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import socket
 import subprocess
+import urllib.error
 import urllib.request
 from contextlib import contextmanager, suppress
 
@@ -64,8 +65,12 @@ def check_service(url, tokens, certs, folder):
         body = json.dumps({"model": "chat", "prompt": "Tokyo"}).encode()
         headers = {"Authorization": f"Bearer {tokens['ada']}"}
         request = urllib.request.Request(f"{address}/v1/completions", body, headers)
-        with suppress(OSError), urllib.request.urlopen(request, context=trusted) as answer:
-            return answer.headers["X-Revision"]
+        with suppress(OSError):
+            try:
+                with urllib.request.urlopen(request, context=trusted) as answer:
+                    return answer.headers["X-Revision"]
+            except urllib.error.HTTPError as error:
+                error.close()
         return None
 
     def models(*words, token="admin"):

@@ -239,8 +239,8 @@ def test_credentials_are_read_again_during_deletes(proxy, new_folder, refusal):
     def refuse_first_delete(request):
         if request.method == "DELETE" and "/pieces/" in request.path:
             deletes.append(request)
-        # The old key stays refused until the server's time has been asked with it.
-        if deletes and len(refused) < 2:
+        # The old key stays refused, also in the retries of botocore.
+        if deletes and folder._bucket.credential_reloads == 0:
             refused.append(request)
             return refusal
 
@@ -250,7 +250,8 @@ def test_credentials_are_read_again_during_deletes(proxy, new_folder, refusal):
     folder = new_folder()
     with folder.locked():
         folder.remove("pieces/a")
-    assert len(deletes) == 2
+    assert folder._bucket.credential_reloads == 1
+    assert [delete for delete in deletes if delete not in refused] == deletes[-1:]
     assert "X-Amz-Expires" in deletes[-1].path
 
 
