@@ -104,6 +104,7 @@ def test_an_audit_ends_beside_steady_transfers(cluster):
 
 
 def test_each_client_commits_on_contended_keys(cluster):
+    cluster.limit_s *= 5  # which client wins a conflict is chance: some seeds take 260 fsyncs
     cluster.start_transfers(open_accounts(cluster, 2), clients=4)
 
 
