@@ -92,7 +92,7 @@ def test_arrays_come_back_equal(np, db, tmp_path):
         np.array(1.5),
         np.empty((0, 3)),
         np.array([np.nan, -0.0, np.inf]),
-        np.array(["NaT"], "M8"),
+        np.array(["NaT"], "M8[s]"),
         np.ones(2, np.dtype([("flag", "?"), ("größe", "f8")], align=True)),
         np.zeros(1_048_500, "u1"),
     ]

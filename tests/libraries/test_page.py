@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from tests.support.doc_blocks import BLOCK, run
@@ -30,12 +34,17 @@ def test_the_training_loop_resumes_exactly(cluster, db):
     assert torch.equal(resumed["model"].weight, weights)
 
 
-def test_the_workers_of_a_data_loader_read_every_vector(cluster, db):
-    import torch
-
+def test_the_workers_of_a_data_loader_read_every_vector(cluster, db, tmp_path):
+    """The workers import the program, so it must be a file."""
     _, _, section = (ROOT / "docs/use/training.md").read_text().partition("## Vectors")
-    smaller = section.replace("200_000", "1_000").replace("200000", "1000")
-    names = {"__name__": "__main__"}
-    run([next(BLOCK.finditer(smaller))], cluster, names)
-    rows = torch.cat([*names["loader"]])
-    assert sorted(rows.tolist()) == sorted(names["vectors"].tolist())
+    program = section.split("```python\n")[1].split("```")[0].replace("200_000", "1_000")
+    check = "    assert sorted(sum((b.tolist() for b in loader), [])) == sorted(vectors.tolist())"
+    (tmp_path / "program.py").write_text(program + check)
+    done = subprocess.run(
+        [sys.executable, tmp_path / "program.py"],
+        env=os.environ | {"KVSTORE_URL": cluster.url},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (0, "1000\n"), done.stderr

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
+import math
+import mmap
 import os
 import resource
 import signal
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -168,7 +172,7 @@ def test_nothing_stays_of_contents_that_do_not_fit(tmp_path: Path) -> None:
 def test_what_is_seldom_read_leaves_the_page_cache(tmp_path: Path) -> None:
     engine = rocks(tmp_path)
     (read,) = engine.files.write([CONTENT])
-    if not hasattr(os, "RWF_NOWAIT") or not is_cached(tmp_path / "db" / FOLDER / read.hex()):
+    if sys.platform != "linux" or not is_cached(tmp_path / "db" / FOLDER / read.hex()):
         pytest.skip("this system does not tell what is in memory")
 
     def few_are_cached() -> bool:
@@ -180,9 +184,10 @@ def test_what_is_seldom_read_leaves_the_page_cache(tmp_path: Path) -> None:
 
 
 def is_cached(path: Path) -> bool:
-    """Whether the whole file can be read without waiting for the disk."""
-    with path.open("rb") as file:
-        try:
-            return os.preadv(file.fileno(), [bytearray(1 << 20)], 0, os.RWF_NOWAIT) == len(CONTENT)
-        except OSError:
-            return False
+    """Whether the whole file is in the page cache."""
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
+        address = ctypes.addressof(ctypes.c_char.from_buffer(mapped))
+        pages = (ctypes.c_ubyte * math.ceil(len(mapped) / mmap.PAGESIZE))()
+        mincore = ctypes.CDLL(None).mincore
+        assert mincore(ctypes.c_void_p(address), ctypes.c_size_t(len(mapped)), pages) == 0
+    return all(page & 1 for page in pages)

@@ -11,7 +11,7 @@ async function main() {
   const got = await db.get({ path });
 
   // Only the first of two writes with the same version succeeds.
-  const headers = { "If-Match": got.response.headers.get("ETag")! };
+  const headers = { "If-Match": got.response!.headers.get("ETag")! };
   const first = await db.put({ path, headers, query: { ttl: 100.5 }, body: 2 });
   const second = await db.put({ path, headers, body: 3 });
 
@@ -45,7 +45,7 @@ async function main() {
   const stale = await commit("hey-api-2");
 
   console.log(JSON.stringify({
-    puts: [made, first, second].map(({ response }) => response.status),
+    puts: [made, first, second].map(({ response }) => response!.status),
     got: got.data,
     refused: second.error?.type,
     listed: entries.map((entry) => [entry.key, "value" in entry && entry.value]),
