@@ -14,8 +14,8 @@ from typing import Final
 
 PACKAGE: Final = Path(__file__).resolve().parent.parent / "kvstore"
 EXEMPT: Final = Path("common/tasks.py")
-STARTERS: Final = {"create_task", "ensure_future"}
-ADVICE: Final = "start the task with kvstore.common.tasks, or in an asyncio.TaskGroup"
+STARTERS: Final = {"create_task", "ensure_future", "shield"}
+ADVICE: Final = "start or shield the task with kvstore.common.tasks, or use an asyncio.TaskGroup"
 
 
 def bare_task_lines(source: str) -> list[int]:

@@ -109,6 +109,24 @@ def report(error: Exception, what: str) -> None:
     asyncio.get_running_loop().call_exception_handler(context)
 
 
+async def shielded[T](future: asyncio.Future[T]) -> T:
+    """Wait for a future that goes on if this task is cancelled.
+
+    `asyncio.shield` would report a later failure to the event loop, also one that the future's
+    owner or another waiter handles. Here such a failure is left to them.
+    """
+    if not future.done():
+        future.remove_done_callback(_mark_retrieved)  # cancelled waiters must not pile them up
+        future.add_done_callback(_mark_retrieved)
+        await asyncio.wait([future])
+    return future.result()
+
+
+def _mark_retrieved(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
+
+
 @asynccontextmanager
 async def running[T](task: asyncio.Task[T]) -> AsyncIterator[asyncio.Task[T]]:
     """Cancel a task at the end of the block, wait for it, and raise its exception if it has one."""

@@ -23,7 +23,7 @@ from weakref import WeakMethod, WeakSet
 
 from kvstore.cluster.topology.document import NO_ADDRESSES
 from kvstore.cluster.topology.document import Node as Member
-from kvstore.common.tasks import start_awaited
+from kvstore.common.tasks import shielded, start_awaited
 from kvstore.embedded.forked import FORKED
 from kvstore.embedded.thread import CallTimedOut, LoopThread
 from kvstore.errors import ClientClosed, SetupError, Unavailable
@@ -236,7 +236,7 @@ class EmbeddedNode:
             await asyncio.wait([self._disk_task])
         if self._closing_node is None:
             self._closing_node = start_awaited(self.node.close())
-        await asyncio.shield(self._closing_node)
+        await shielded(self._closing_node)
 
     def _stop(self) -> None:
         try:

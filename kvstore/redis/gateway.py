@@ -13,7 +13,7 @@ from hashlib import sha1
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.common.redis_keys import DATABASES_MAX, HEAD, main_tag_of, tag_of
-from kvstore.common.tasks import start_awaited, start_restarting
+from kvstore.common.tasks import shielded, start_awaited, start_restarting
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.database import Database
@@ -234,7 +234,7 @@ class Gateway[SessionT: Connection]:
             entry = start_awaited(self._open_realm(token))
             self._realms[token] = entry
         try:
-            return await asyncio.shield(entry)
+            return await shielded(entry)
         except KVError:  # not cached; a rejection is cached until the next check
             self._realms.pop(token, None)
             raise

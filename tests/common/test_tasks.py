@@ -1,6 +1,7 @@
 """Each way to start a task does with a failure what its name says."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -8,6 +9,7 @@ from kvstore.common.tasks import (
     RESTART_DELAY_S,
     TaskSet,
     running,
+    shielded,
     start_awaited,
     start_logged,
     start_restarting,
@@ -98,3 +100,26 @@ async def test_a_task_set_cancels_its_tasks_in_the_order_of_their_start():
     await asyncio.sleep(0)
     await tasks.close()
     assert cancelled == [*range(50)]
+
+
+async def test_a_shielded_future_outlives_its_waiter_and_may_then_fail_silently():
+    loop = asyncio.get_running_loop()
+    reported = []
+    loop.set_exception_handler(lambda _, context: reported.append(context))
+    future = loop.create_future()
+    leaving = start_awaited(shielded(future))
+    await asyncio.sleep(0)
+    leaving.cancel()
+    await asyncio.wait([leaving])
+    future.set_exception(Injected())
+    del future, leaving
+    await asyncio.sleep(0)
+    gc.collect()
+    assert reported == []
+
+
+async def test_the_waiter_of_a_shielded_future_gets_its_failure():
+    future = asyncio.get_running_loop().create_future()
+    future.get_loop().call_soon(future.set_exception, Injected())
+    with pytest.raises(Injected):
+        await shielded(future)

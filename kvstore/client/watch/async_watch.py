@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import Semaphore, Task, get_running_loop, shield, sleep, wait
+from asyncio import Semaphore, Task, get_running_loop, sleep, wait
 from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 from weakref import finalize
@@ -10,7 +10,7 @@ from weakref import finalize
 from kvstore.client.exchange import Exchange, Listen
 from kvstore.client.watch.resets import FETCH_WAIT_S, AwaitFetch
 from kvstore.client.watch.watch import FOREVER_S, WatchEvent, checked_seconds, event_of
-from kvstore.common.tasks import start_awaited
+from kvstore.common.tasks import shielded, start_awaited
 from kvstore.errors import KVError
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class AsyncWatch[V = Any]:
             BadRequest: the ``resume`` token does not belong to this watch.
         """
         if self._beginning is not None or not self._closed:
-            await shield(self.begin_soon())
+            await shielded(self.begin_soon())
 
     def begin_soon(self) -> Task[None]:
         """Return the task that starts the watch, creating it on the first call."""

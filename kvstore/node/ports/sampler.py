@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX
 from kvstore.cluster.operations import Atomic, Check, Conflict, Get, Scan
+from kvstore.common.tasks import shielded
 from kvstore.node.ports.request_metrics import by_key, key_of, size_of
 from kvstore.wire.samples import SAMPLE_S, Sample, SampledOperation
 
@@ -63,7 +64,7 @@ class Sampler:
             self.is_on = True
             self._result = loop.create_future()
             loop.call_later(SAMPLE_S, self._finish, loop.time())
-        return await asyncio.shield(self._result)
+        return await shielded(self._result)
 
     def _finish(self, begun: float) -> None:
         seconds = asyncio.get_running_loop().time() - begun

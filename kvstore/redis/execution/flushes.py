@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore.common.log import get_logger
-from kvstore.common.tasks import start_handled
+from kvstore.common.tasks import shielded, start_handled
 from kvstore.redis.errors import RedisError
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class Flushes:
         task = start_handled(self._delete_all(), "FLUSHDB", _log_failure)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        await asyncio.shield(task)
+        await shielded(task)
 
     async def close(self) -> None:
         """Wait until all running and queued FLUSHDB operations have ended."""

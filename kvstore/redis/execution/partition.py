@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.common.log import get_logger
 from kvstore.common.redis_keys import NOTIFICATION
-from kvstore.common.tasks import start_logged, start_restarting
+from kvstore.common.tasks import shielded, start_logged, start_restarting
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.redis.errors import (
     RedisError,
@@ -264,7 +264,7 @@ class Partition:
             started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._listener = start_restarting(partial(self._listen, started), "gateway watch")
             self._started = started
-        await asyncio.shield(self._started)
+        await shielded(self._started)
 
     async def _listen(self, started: asyncio.Future[None]) -> None:
         while True:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client.lowlevel import async_run_flow, cluster_time
 from kvstore.cluster.clock_vote import JUMP_MS, ROUND_TRIP_MS_MAX
 from kvstore.common.redis_keys import CLOCK
-from kvstore.common.tasks import start_logged
+from kvstore.common.tasks import shielded, start_logged
 from kvstore.errors import DiskFull, KVError, OutcomeUnknown, Overloaded, Unavailable
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Clock:
             return
         if self._measuring is None or self._measuring.done():
             self._measuring = start_logged(self._measure(tag + CLOCK, is_void), "clock measurement")
-        if is_void and (outage := await asyncio.shield(self._measuring)):
+        if is_void and (outage := await shielded(self._measuring)):
             raise Unavailable(f"the gateway cannot get the time from the nodes: {outage}")
 
     async def _measure(self, key: bytes, is_void: bool) -> KVError | None:

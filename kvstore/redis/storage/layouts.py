@@ -30,7 +30,7 @@ from kvstore.common.redis_keys import (
     main_tag_of,
     prefix_of,
 )
-from kvstore.common.tasks import start_handled
+from kvstore.common.tasks import shielded, start_handled
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.store import unless_forbidden
 
@@ -78,7 +78,7 @@ class Layout:
             return
         if self._claiming is None or self._claiming.done():
             self._claiming = start_handled(self._claim(), "claim of a layout", self._log_failure)
-        await asyncio.shield(self._claiming)
+        await shielded(self._claiming)
 
     async def check(self) -> None:
         """Do the checks of `claim`, but leave an unused database free for either layout."""

@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.common.log import get_logger
-from kvstore.common.tasks import start_awaited, start_restarting
+from kvstore.common.tasks import shielded, start_awaited, start_restarting
 from kvstore.errors import BadRequest
 from kvstore.models import HeldCopy
 from kvstore.models.checks import CHECKS_FILE, parse_checks
@@ -193,7 +193,7 @@ class Engine:
         except BaseException:
             stopping = start_awaited(self.stop(0))
             try:
-                await asyncio.shield(stopping)
+                await shielded(stopping)
             finally:  # even if cancelled now: the next engine needs the memory
                 await stopping
             raise
