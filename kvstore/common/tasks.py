@@ -113,18 +113,11 @@ async def shielded[T](future: asyncio.Future[T]) -> T:
     """Wait for a future that goes on if this task is cancelled.
 
     `asyncio.shield` would report a later failure to the event loop, also one that the future's
-    owner or another waiter handles. Here such a failure is left to them.
+    owner or another waiter handles. Here it is reported only if nobody retrieves it.
     """
     if not future.done():
-        future.remove_done_callback(_mark_retrieved)  # cancelled waiters must not pile them up
-        future.add_done_callback(_mark_retrieved)
         await asyncio.wait([future])
     return future.result()
-
-
-def _mark_retrieved(future: asyncio.Future[Any]) -> None:
-    if not future.cancelled():
-        future.exception()
 
 
 @asynccontextmanager

@@ -102,20 +102,23 @@ async def test_a_task_set_cancels_its_tasks_in_the_order_of_their_start():
     assert cancelled == [*range(50)]
 
 
-async def test_a_shielded_future_outlives_its_waiter_and_may_then_fail_silently():
+@pytest.mark.parametrize("is_retrieved", [True, False])
+async def test_a_failure_after_the_waiter_has_left_is_reported_unless_retrieved(is_retrieved):
     loop = asyncio.get_running_loop()
     reported = []
-    loop.set_exception_handler(lambda _, context: reported.append(context))
+    loop.set_exception_handler(lambda _, context: reported.append(context["message"]))
     future = loop.create_future()
     leaving = start_awaited(shielded(future))
     await asyncio.sleep(0)
     leaving.cancel()
     await asyncio.wait([leaving])
     future.set_exception(Injected())
+    if is_retrieved:
+        future.exception()
     del future, leaving
     await asyncio.sleep(0)
     gc.collect()
-    assert reported == []
+    assert reported == ([] if is_retrieved else ["Future exception was never retrieved"])
 
 
 async def test_the_waiter_of_a_shielded_future_gets_its_failure():
