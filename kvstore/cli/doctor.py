@@ -43,6 +43,7 @@ from kvstore.security.expiry import days_until
 from kvstore.security.tls import client_context
 from kvstore.storage.installed import why_no_engine
 from kvstore.system.files import sync_file
+from kvstore.system.paths import exists
 from kvstore.system.resources import PLAIN_BUILD, disk_usage, open_files_limits, python_build
 
 if TYPE_CHECKING:
@@ -226,7 +227,7 @@ def _own_certificates(folder: Path | None) -> Iterator[Check]:
 
     The nodes do not have this certificate, so they cannot warn of its expiry.
     """
-    if folder is not None and (folder / "admin.key").exists():
+    if folder is not None and exists(folder / "admin.key"):
         from kvstore.security.certificates import read_expiry  # takes long to load
 
         with suppress(SetupError):  # OpenSSL accepts some formats that `cryptography` rejects
@@ -344,7 +345,7 @@ def _open_files(directory: Path) -> int:
 def _existing(directory: Path) -> Path:
     """Return the directory, or its nearest parent that exists."""
     directory = directory.absolute()
-    while not directory.exists() and directory != directory.parent:
+    while not exists(directory) and directory != directory.parent:
         directory = directory.parent
     return directory
 

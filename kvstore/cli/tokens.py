@@ -13,6 +13,7 @@ import click
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import Duration, cluster_options, connect, output_option, print_rows
 from kvstore.errors import AuthError, KVError, OutcomeUnknown, Unavailable
+from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -204,7 +205,7 @@ def _run[T](url: str, work: Callable[[TokenRecord], Awaitable[T]]) -> T:
         return asyncio.run(run())
     except AuthError as error:
         credentials = parse_url(url).credentials
-        if credentials.token and credentials.certs and (credentials.certs / "admin.key").exists():
+        if credentials.token and credentials.certs and exists(credentials.certs / "admin.key"):
             advice = "To use admin.crt instead of the token, unset KVSTORE_TOKEN"
             raise AuthError(f"{error}. {advice}", reason=error.reason) from error
         raise

@@ -21,6 +21,7 @@ from kvstore.common.setting_values import user_path
 from kvstore.errors import BadRequest
 from kvstore.models.folders import NO_LOCKS, Filled, Folder, list_of, read_list
 from kvstore.system.files import cache_folder, folder_lock
+from kvstore.system.paths import exists
 from kvstore.system.resources import disk_usage
 
 if TYPE_CHECKING:
@@ -206,7 +207,7 @@ def _is_copy(folder: Path) -> bool:
         # Revision folders have names like "1-0123abcd", but a model can have such a name too.
         # Downloads put hidden files, such as the manifest, next to each revision's folder. So a
         # model's folder has these hidden files inside it, whereas a revision's has them beside it.
-        return list_of(folder).exists() or not any(folder.rglob(".[0-9]*-*.ringkv*"))
+        return exists(list_of(folder)) or not any(folder.rglob(".[0-9]*-*.ringkv*"))
     return False
 
 

@@ -37,6 +37,7 @@ from kvstore.system.files import (
     ignores_case,
     replacing,
 )
+from kvstore.system.paths import exists, is_dir, is_file
 from kvstore.system.resources import disk_usage
 
 if TYPE_CHECKING:
@@ -83,11 +84,11 @@ class Folder:
 
     def __init__(self, path: Path) -> None:
         self._path = Path(os.path.realpath(path))  # so a symlink to the folder is not replaced
-        if self._path.exists() and not self._path.is_dir():
+        if exists(self._path) and not is_dir(self._path):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._is_unswappable = _is_mounted(self._path) or (
-            self._path.exists() and not os.access(self._path.parent, os.W_OK)
+            exists(self._path) and not os.access(self._path.parent, os.W_OK)
         )
         self._manifest = (
             self._path / _INNER_MANIFEST if self._is_unswappable else list_of(self._path)
@@ -125,7 +126,7 @@ class Folder:
         """
         copies = [Copy(info, self._path) for info in infos]
         return (
-            not any((self._path / name).is_file() for name in others)
+            not any(is_file(self._path / name) for name in others)
             and all(copy.has_size() for copy in copies)
             and all(copy.is_complete() for copy in copies)
         )
@@ -206,7 +207,7 @@ class Folder:
             BadRequest: two names refer to the same file on this file system.
         """
         names = {info.name for info in infos}
-        if sum(path.is_file() for path in self._staging.rglob("*")) < len(names):
+        if sum(is_file(path) for path in self._staging.rglob("*")) < len(names):
             self._remove_staging()
             raise BadRequest(f"two files of the revision would be one file in {self._path}")
         for info in infos:
@@ -237,7 +238,7 @@ class Folder:
     def _remove_staging(self, but: Path | None = None) -> None:
         """Remove all staging folders except ``but``."""
         for path in self._manifest.parent.glob(f"{glob.escape(self._manifest.name)}.*"):
-            if path.is_dir() and path != but:
+            if is_dir(path) and path != but:
                 shutil.rmtree(path)
 
     def _write_manifest(self, what: Filled) -> None:
@@ -284,14 +285,14 @@ class Folder:
             if not (self._path / name).parent.resolve().is_relative_to(self._path):
                 raise BadRequest(f"{self._path / name} is below a link to another folder")
         for name in old:
-            if (self._path / name).is_file():
+            if is_file(self._path / name):
                 (self._path / name).unlink()
             for parent in list(Path(name).parents)[:-1]:
                 with suppress(OSError):  # it has other files
                     (self._path / parent).rmdir()
         for name in names:
             target = self._path / name
-            if target.is_dir():
+            if is_dir(target):
                 raise BadRequest(
                     f"{target} is a folder with other files, but the revision has a file of that"
                     " name"
@@ -375,7 +376,7 @@ class Copy:
                 self._path.chmod(mode | execute_bits)
 
     def _is_file(self) -> bool:
-        return self._path.is_file() and not self._path.is_symlink()
+        return is_file(self._path) and not self._path.is_symlink()
 
 
 def list_of(path: Path) -> Path:

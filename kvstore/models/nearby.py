@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from kvstore.models.parts import Part, cut, read_span
+from kvstore.system.paths import is_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -41,7 +42,7 @@ class Nearby:
         found: dict[int, deque[Place]] = defaultdict(deque)
         for path in self._files:
             with suppress(OSError):
-                if path.is_file():
+                if is_file(path):
                     with path.open("rb") as file:
                         for span in cut(path.name, file):
                             found[len(span)].append((path, span))

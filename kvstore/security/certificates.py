@@ -41,6 +41,7 @@ from kvstore.security.expiry import NEW_AUTHORITY, Expiry, utc_text
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
 from kvstore.security.trust import Trust
 from kvstore.system.files import make_directory, replacing
+from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -69,7 +70,7 @@ def create_authority(folder: Path) -> None:
     Raises:
         SetupError: the folder has an authority already, or cannot be written.
     """
-    if (folder / "ca.crt").exists():
+    if exists(folder / "ca.crt"):
         raise SetupError(
             f"{folder} already has a certificate authority (ca.crt): `kvstore certs node` issues "
             "certificates with it, and `kvstore certs add-authority` starts replacing it"
@@ -92,12 +93,12 @@ def add_authority(folder: Path) -> None:
     """
     trusted = _load_certificates(folder / "ca.crt")
     key_file = folder / "ca.key"
-    if not (key_file.exists() or (folder / "admin.crt").exists() or folders_of_nodes(folder)):
+    if not (exists(key_file) or exists(folder / "admin.crt") or folders_of_nodes(folder)):
         raise SetupError(
             f"{folder} belongs to a node or a client: run this where `kvstore certs init` created "
             "the certificate authority (--certs)"
         )
-    if len(trusted) > 1 and key_file.exists():
+    if len(trusted) > 1 and exists(key_file):
         raise SetupError(
             f"{folder / 'ca.crt'} has {len(trusted)} authorities already. Finish that change "
             "first: `kvstore certs renew`, and then `kvstore certs drop-old-authority`"

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.errors import BadRequest, SetupError
 from kvstore.system.files import HAS_OWNERS, user_name
+from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -177,13 +178,13 @@ def client_context(folder: Path | None, *, as_admin: bool = True) -> ssl.SSLCont
         return ssl.create_default_context()
     authority = folder / "ca.crt"
     try:
-        if not authority.exists():
+        if not exists(authority):
             raise BadRequest(
                 f"cannot read {authority}: a client needs this file from its cluster "
                 "(KVSTORE_CERTS, ?certs=)"
             )
         context = ssl.create_default_context(cafile=authority)
-        if as_admin and (folder / "admin.key").exists():
+        if as_admin and exists(folder / "admin.key"):
             context.load_cert_chain(folder / "admin.crt", folder / "admin.key")
     except OSError as error:
         raise BadRequest(_explain(folder, error)) from error

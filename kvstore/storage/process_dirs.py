@@ -13,6 +13,7 @@ import msgspec
 
 from kvstore.storage.datadir import DataDirError, has_store
 from kvstore.system.files import replacing
+from kvstore.system.paths import matching
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -69,5 +70,5 @@ def further_stores(data_dir: Path) -> dict[int, Path]:
 
     Process 0, and directories in which no store was created, are left out.
     """
-    folders = filter(has_store, data_dir.glob("[1-9]*"))
+    folders = filter(has_store, matching(data_dir, "[1-9]*"))
     return dict(sorted((int(path.name), path) for path in folders if path.name.isdecimal()))

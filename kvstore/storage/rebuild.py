@@ -45,6 +45,7 @@ from kvstore.storage.opening import READ_CACHE_BYTES, read_database
 from kvstore.storage.rocksdb import OpenMode, RocksEngine
 from kvstore.storage.store_check import check_store
 from kvstore.system.files import sync_file, sync_folder
+from kvstore.system.paths import exists, is_file
 from kvstore.system.resources import disk_usage
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ def rebuild_store(directory: DataDir) -> list[int]:
 
 
 def _check_room(database: Path) -> None:
-    needed = sum(file.stat().st_size for file in database.iterdir() if file.is_file())
+    needed = sum(file.stat().st_size for file in database.iterdir() if is_file(file))
     _, free = disk_usage(database)
     if free < needed:
         raise SetupError(
@@ -287,7 +288,7 @@ def _link_content(old: Path, new: Path) -> None:
 
     That is safe because these files never change. They are copied if linking fails.
     """
-    if not old.exists():
+    if not exists(old):
         return
     new.mkdir(mode=0o700)
     for file in old.iterdir():

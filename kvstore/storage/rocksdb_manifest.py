@@ -17,6 +17,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.storage.log_format import content_of, records
+from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,7 +66,7 @@ def current_manifest(path: Path) -> Path | None:
     except FileNotFoundError:
         return None
     name, newline, _ = text.partition("\n")
-    is_usable = newline and MANIFEST_NAME.fullmatch(name) and (path / name).exists()
+    is_usable = newline and MANIFEST_NAME.fullmatch(name) and exists(path / name)
     return path / name if is_usable else None
 
 

@@ -34,6 +34,7 @@ from kvstore.storage.log_format import (
 from kvstore.storage.log_tail import torn_logs
 from kvstore.storage.rocksdb_manifest import MANIFEST_NAME, current_manifest, read_manifest
 from kvstore.storage.synced_mark import log_number, synced_sizes
+from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -86,7 +87,7 @@ def check_store(path: Path) -> dict[str, int]:
 
 def _check_synced(log: Path, synced: int, manifest: Manifest) -> None:
     """Raise `EngineCorruption` unless RocksDB can read the first ``synced`` bytes of a log."""
-    if not log.exists():
+    if not exists(log):
         cause = f"{log.name} was deleted, or {manifest.file.name} is truncated or outdated"
     elif (size := log.stat().st_size) < synced:
         cause = f"{log.name} has {size} bytes, of which {synced} were synced"

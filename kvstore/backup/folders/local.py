@@ -14,6 +14,7 @@ from kvstore.backup.folders.names import CHANGES, MARKER, SUBFOLDERS, UNFINISHED
 from kvstore.backup.folders.protocol import FolderBusy, lock_lost
 from kvstore.errors import SetupError
 from kvstore.system.files import release_pages, replacing, sync_file, sync_folder
+from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -49,7 +50,7 @@ class LocalFolder:
 
     def first_missing(self, names: Iterable[str]) -> str | None:
         """Return the first of these files, in sorted order, that does not exist; or None."""
-        return min((name for name in names if not (self._path / name).exists()), default=None)
+        return min((name for name in names if not exists(self._path / name)), default=None)
 
     def read(self, name: str) -> bytes:
         """Return the content of a file."""
@@ -108,7 +109,7 @@ class LocalFolder:
 
     def _folders(self) -> list[str]:
         """Return the folders that are written. Without `MARKER`, `CHANGES` is another program's."""
-        changes = [CHANGES] if (self._path / MARKER).exists() else []
+        changes = [CHANGES] if exists(self._path / MARKER) else []
         return ["", *SUBFOLDERS, *changes]
 
     def check_lock(self) -> None:

@@ -14,6 +14,7 @@ from kvstore.client import connect
 from kvstore.common.names import is_url
 from kvstore.common.setting_values import user_path
 from kvstore.errors import TOKEN_PATTERN, BadRequest, SetupError
+from kvstore.system.paths import is_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,7 +64,7 @@ def _open_local(path: str) -> BackupFolder:
         raise BadRequest("the backup folder has an empty name")
     if re.search(f"{TOKEN_PATTERN}@", path):  # it would become the name of a folder
         raise BadRequest(f"{path} has a token, but is not a URL: write kv://TOKEN@HOST/PREFIX")
-    if Path(path).is_file():
+    if is_file(Path(path)):
         raise BadRequest(f"{path} is a file, and a backup needs a folder")
     return LocalFolder(user_path(path))
 

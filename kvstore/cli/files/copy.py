@@ -18,6 +18,7 @@ from kvstore.common.store_paths import PREFIX, check_names_no_cluster, key_of
 from kvstore.errors import BadRequest
 from kvstore.models.files import files_below
 from kvstore.system.files import can_be_path, ignores_case
+from kvstore.system.paths import is_dir
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,7 +50,7 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
         )
     [named] = keys
     to_key = key_of(target) is not None
-    if Path(source).is_dir() and not recursive and to_key:
+    if is_dir(Path(source)) and not recursive and to_key:
         raise BadRequest(f"{source} is a folder: copy it with -r")
     count = 0
     left_out = list[str]()
@@ -106,7 +107,7 @@ def _make_folder(folder: Path, key: str) -> None:
 
 def _files(source: Path, target: str, left_out: list[str]) -> Iterator[tuple[Path, str]]:
     """Yield each file to upload with its key. Append a message to ``left_out`` for each skip."""
-    if not source.is_dir():
+    if not is_dir(source):
         yield source, target + source.name if target.endswith("/") or not target else target
         return
     prefix = target if target.endswith("/") or not target else f"{target}/"
@@ -124,9 +125,9 @@ def _keys(
     """
     if not recursive:
         name = PurePosixPath(source).name
-        if target.is_dir() and not can_be_path(name):
+        if is_dir(target) and not can_be_path(name):
             raise BadRequest(f"the key {source!r} cannot be used as a file name in {target}")
-        yield source, target / name if target.is_dir() else target
+        yield source, target / name if is_dir(target) else target
         return
     prefix = source if source.endswith("/") or not source else f"{source}/"
     cursor: str | None = None

@@ -27,6 +27,7 @@ from kvstore.common.units import counted
 from kvstore.errors import SetupError, Unavailable
 from kvstore.server.settings import NEW_CLUSTER_VARIABLE
 from kvstore.storage.installed import require_engine
+from kvstore.system.paths import is_dir
 from kvstore.system.signals import FREEZE, KILL, THAW, send_signal
 from kvstore.system.sockets import reuse_address
 
@@ -91,7 +92,7 @@ class LocalNode:
     @property
     def has_data(self) -> bool:
         """Whether the data directory has any files."""
-        return self.directory.is_dir() and any(self.directory.iterdir())
+        return is_dir(self.directory) and any(self.directory.iterdir())
 
     @property
     def state(self) -> str:
