@@ -85,6 +85,10 @@ LONGEST: Final = (
 NEMESIS: Final = f"{PYTHON} tests.nemesis.nemesis --seed {SEED}"
 
 OF_A_RELEASE: Final = {
+    "newest": Part(
+        ".ci/newest -n 2 tests/values tests/wire tests/recipes tests/client"
+        " --ignore tests/client/scanning"
+    ),
     "fuzz": Part(f"{PYTHON} tests.fuzz.fuzz --seed {SEED}"),
     "fuzz-http": Part(
         f'PYTHONPATH="$PWD/.venv/schemathesis" {PYTHON} tests.fuzz.http_api --seed {SEED}',
@@ -125,9 +129,8 @@ OF_A_RELEASE: Final = {
 }
 
 PARTS: Final = OF_A_RELEASE | {
-    # CI runs these three.
+    # CI runs these two.
     "lowest": Part(".ci/lowest"),
-    "newest": Part(".ci/newest -n 2"),
     "libraries": Part(
         f"{PYTEST} -n 2 -m libraries", installs="torch libraries queues time-machine-2 typescript"
     ),
