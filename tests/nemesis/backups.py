@@ -29,7 +29,7 @@ def run_backups(url, directory, opened, stop, total, errors):
     with closing(LocalFolder(directory)) as folder, folder.locked():
         while not (stop.is_set() and total.value):
             try:
-                backup = asyncio.run(back_up(parse_url(url), folder, lambda _: None))
+                backup = asyncio.run(back_up(parse_url(url), folder, lambda *_: None))
             except Unavailable:
                 backup = None
             if backup is not None and not backup.is_partial:

@@ -24,6 +24,7 @@ from kvstore.backup.nodes import Nodes
 from kvstore.backup.opened import open_backup
 from kvstore.backup.restoring import PORTION_KEYS, Restoring
 from kvstore.backup.retention import prune
+from kvstore.cli.progress import Bar
 from kvstore.client.address import parse_url
 from kvstore.errors import (
     BadRequest,
@@ -78,7 +79,7 @@ def slot_files(backup):
     return {slot.name for slot in backup.slots if slot is not None}
 
 
-def take(url, folder, show=lambda _: None):
+def take(url, folder, show=lambda *_: None):
     return asyncio.run(back_up(parse_url(url), LocalFolder(folder), show))
 
 
@@ -110,8 +111,8 @@ def test_a_node_that_dies_costs_time_but_no_backup(fresh, tmp_path):
         db.put("large", LARGE)
         killed = []
 
-        def kill_one(share):
-            if share > 0.3 and not killed:
+        def kill_one(copied, total):
+            if copied > 0.3 * total and not killed:
                 killed.append(fresh.nodes[1])
                 kill(fresh.nodes[1])
 
@@ -121,6 +122,22 @@ def test_a_node_that_dies_costs_time_but_no_backup(fresh, tmp_path):
         assert found.keys == 2 * PAIRS + 1
     assert all(first - second in (0, 1) for first, second in pairs_in(tmp_path))
     assert command_here("backup", "--check", str(tmp_path)).returncode == 0
+
+
+@pytest.mark.long
+def test_the_summary_counts_each_slot_once_after_a_lost_node(fresh, tmp_path, monkeypatch):
+    advance = Bar.advance
+
+    def advance_and_kill(bar, count, done):
+        advance(bar, count, done)
+        if bar.count == 2:
+            kill(fresh.nodes[1])
+
+    with kvstore.connect(fresh.url, timeout=60) as db:
+        db.put_many({f"key:{n}": n for n in range(500)})
+    monkeypatch.setattr(Bar, "advance", advance_and_kill)
+    done = command_here("backup", str(tmp_path), url=fresh.url)
+    assert f": {read_backup(LocalFolder(tmp_path)).slot_count} slots in " in done.stderr
 
 
 @pytest.mark.long
@@ -440,7 +457,7 @@ def test_damage_and_unfinished_backups_are_noticed(fresh, tmp_path):
         assert db.get("large") is None
         db.put("large", LARGE)
     with pytest.raises(SetupError, match="No space left"):
-        asyncio.run(back_up(parse_url(fresh.url), FullFolder(tmp_path / "full"), lambda _: None))
+        asyncio.run(back_up(parse_url(fresh.url), FullFolder(tmp_path / "full"), lambda *_: None))
     wait_for(
         lambda: "is not complete" in command_here("status", url=fresh.url).stdout, "it is noticed"
     )

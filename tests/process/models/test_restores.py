@@ -34,7 +34,7 @@ def db(url):
 
 
 def take_backup(url, folder):
-    return asyncio.run(back_up(parse_url(url, timeout=60), LocalFolder(folder), lambda _: None))
+    return asyncio.run(back_up(parse_url(url, timeout=60), LocalFolder(folder), lambda *_: None))
 
 
 def restore(db, folder, backup, *, replace=False):

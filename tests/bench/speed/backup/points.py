@@ -89,7 +89,7 @@ class Workload(NamedTuple):
     async def next_backup_cost(self, path: Path) -> Cost:
         """Return the cost of a second one-off backup, after `CHANGED_KEYS` changes."""
         with closing(open_folder(str(path))) as folder, folder.locked():
-            take = partial(back_up, parse_url(self.cluster.url), folder, lambda _: None)
+            take = partial(back_up, parse_url(self.cluster.url), folder, lambda *_: None)
             await take()
             return await self._cost(take, path, CHANGED_KEYS, rounds=1)
 
