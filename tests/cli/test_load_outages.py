@@ -107,7 +107,7 @@ def test_a_lasting_outage_ends_a_load(cluster, monkeypatch):
     monkeypatch.setattr(load.Job, "_skip", lambda *_: cluster.stop(0))
     done = command_here("load", "-", url=cluster.url, stdin=ROWS)
     assert done.returncode in (3, 4)  # 4 if the write was sent on the old connection
-    assert "stopped after 0 rows; a pipe" in done.stderr
+    assert "stopped after 0 rows, and may have stored later ones; a pipe" in done.stderr
 
 
 def test_a_write_that_the_key_log_cannot_settle_ends_a_load(cluster, tmp_path, monkeypatch):
@@ -118,7 +118,7 @@ def test_a_write_that_the_key_log_cannot_settle_ends_a_load(cluster, tmp_path, m
     cluster.rule = lambda got: unknown(got) if got.request.ops[0].key == b"b" else None
     done = command_here("load", str(file), url=cluster.url)
     assert done.returncode == 4
-    assert "stopped after 1 row; run the same command" in done.stderr
+    assert "stopped after 1 row, and may have stored later ones; run the same" in done.stderr
     assert len({request.number for _, request in cluster.requests}) == 2
 
 
