@@ -45,7 +45,7 @@ def save():
 
 
 @pytest.mark.long
-def test_an_exit_function_needs_no_new_threads(tmp_path):
+def test_an_exit_function_takes_a_lock_and_writes_a_large_value(tmp_path):
     assert run(AT_EXIT, tmp_path / "one", tmp_path / "other") == ""
     with kvstore.open(tmp_path / "one") as db, db.open("large") as file:
         assert file.read() == bytes(3_000_000)
