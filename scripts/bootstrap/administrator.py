@@ -9,6 +9,7 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from kvstore.system.paths import exists
 from scripts.bootstrap.machines import MachineError
 from scripts.bootstrap.options import shown
 
@@ -61,11 +62,11 @@ class Administrator:
         """Make the authority and a certificate for each node, where they are missing."""
         if self._certs is None:
             return
-        commands = [] if (self._certs / "ca.crt").exists() else [["certs", "init"]]
+        commands = [] if exists(self._certs / "ca.crt") else [["certs", "init"]]
         commands += [
             ["certs", "node", node.name, "--host", node.host]
             for node in nodes
-            if not (self._certs / node.name / "node.crt").exists()
+            if not exists(self._certs / node.name / "node.crt")
         ]
         for command in commands:
             if self._options.dry_run:

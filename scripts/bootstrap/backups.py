@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
+from kvstore.system.paths import exists, is_file
 from scripts.bootstrap.machines import MachineError
 from scripts.bootstrap.remembered import write_private
 
@@ -76,7 +77,7 @@ class Backups:
 
     def _record(self) -> dict[str, Destination]:
         try:
-            return dict(json.loads(self._file.read_bytes())) if self._file.exists() else {}
+            return dict(json.loads(self._file.read_bytes())) if exists(self._file) else {}
         except (ValueError, TypeError) as error:
             raise MachineError(
                 f"{self._file} is damaged ({error}): remove it, and give the backup options again"
@@ -120,4 +121,4 @@ class Backups:
 
 def _is_readable_file(name: str) -> bool:
     path = Path(name).expanduser()
-    return os.access(path, os.R_OK) and path.is_file()
+    return os.access(path, os.R_OK) and is_file(path)

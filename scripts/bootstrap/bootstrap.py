@@ -11,6 +11,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from kvstore.system.paths import exists, is_dir
 from scripts.bootstrap.administrator import Administrator
 from scripts.bootstrap.backups import Backups
 from scripts.bootstrap.founding import Founding, corrected_hosts, needs_init
@@ -122,12 +123,12 @@ class Bootstrap:
         certs = self._options.certs
         if self._options.secure:
             return certs
-        is_needed = certs.is_dir() or not all(node.is_loopback for node in self._nodes)
+        is_needed = is_dir(certs) or not all(node.is_loopback for node in self._nodes)
         return certs if is_needed and not self._options.insecure else None
 
     def _settle_services(self, machines: Machines) -> Services | None:
         """Return the services if the nodes are some, by the options or since an earlier run."""
-        if not self._options.service and not self._service_mark.exists():
+        if not self._options.service and not exists(self._service_mark):
             return None
         hosts = [node.host for node in self._nodes]
         if len(set(hosts)) < len(hosts) or any(node.is_loopback for node in self._nodes):
@@ -208,7 +209,7 @@ class Bootstrap:
 
         Otherwise a wrong name would stay in the list of hosts, and in a certificate.
         """
-        if self._services is not None and not self._service_mark.exists():
+        if self._services is not None and not exists(self._service_mark):
             new = self._nodes
         else:
             new = [node for node in self._nodes if node.address not in self._saved]
@@ -639,7 +640,7 @@ class Bootstrap:
         if not self._options.dry_run:
             write_configuration(folder, self._readiness.processes(self._nodes), self._certs)
             token = folder / "ringkv.token"
-            if self._certs is not None and not token.exists():
+            if self._certs is not None and not exists(token):
                 text = self._administrator.make_token(self._url, "prometheus", "--metrics")
                 write_token(token, text)
         print(f"{folder} has the configuration and the alert rules for Prometheus")
@@ -686,7 +687,7 @@ class Bootstrap:
     def _show_token(self, certs: Path) -> None:
         """Print the first administrator's token, in the run that makes it."""
         mark = certs / "token-was-shown"
-        if mark.exists():
+        if exists(mark):
             print("Try, with your token in KVSTORE_TOKEN:")
             return
         token = self._administrator.make_token(self._url, "admin", "--admin")
@@ -699,7 +700,7 @@ class Bootstrap:
 def own_kvstore(root: Path) -> list[str]:
     """Return the `kvstore` of this checkout, or the one in PATH."""
     own = root / ".venv" / "bin" / "kvstore"
-    if not own.exists():
+    if not exists(own):
         return [shutil.which("kvstore") or "kvstore"]
     if shlex.quote(str(own)) == str(own):
         return [str(own)]

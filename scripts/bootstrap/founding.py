@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
+from kvstore.system.paths import exists
 from scripts.bootstrap.options import node_at, serve_option
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ _FILE: Final = "founding.json"
 
 def corrected_hosts(options: Options, saved: list[str]) -> list[str]:
     """Return the saved host list, with this command's HTTP ports if the founding is unfinished."""
-    if not (options.dir / _FILE).exists():
+    if not exists(options.dir / _FILE):
         return saved
     given = {node_at(host).address: host for host in options.hosts}
     return [
@@ -54,7 +55,7 @@ class Founding:
         )
 
     def is_unfinished(self) -> bool:
-        return self._file.exists()
+        return exists(self._file)
 
     def is_corrected(self) -> bool:
         """Whether the founding is unfinished, and this run names other hosts or settings."""

@@ -10,6 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.system.paths import exists
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
@@ -36,7 +38,7 @@ class Health:
 
     def ask(self, nodes: Sequence[Node], question: str) -> list[str]:
         """Ask all nodes for /health/QUESTION at the same time; return `READY`, or each reason."""
-        if self._certs is not None and not (self._certs / "ca.crt").exists():
+        if self._certs is not None and not exists(self._certs / "ca.crt"):
             return ["no certificates yet"] * len(nodes)
         with ThreadPoolExecutor(32) as pool:
             urls = [f"{self.scheme}://{node.http_address}/health/{question}" for node in nodes]

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from kvstore.system.paths import exists
 from scripts.bootstrap.host_files import read_hosts
 from scripts.bootstrap.options import Node, UsageError, node_at
 
@@ -108,7 +109,7 @@ def _numbers(lines: Sequence[str]) -> dict[str, int]:
 def saved_hosts(folder: Path) -> list[str]:
     """Return the list of the last run; empty before the first."""
     file = folder / "hosts"
-    lines = file.read_text(encoding="utf-8-sig").splitlines() if file.exists() else []
+    lines = file.read_text(encoding="utf-8-sig").splitlines() if exists(file) else []
     return [host for line in lines for host in line.partition("#")[0].split()]
 
 

@@ -273,12 +273,18 @@ def _belongs_to_user(path: Path) -> bool:
 
 
 def _backup_variables(kind: BackupKind) -> dict[str, str]:
-    file = SETTINGS / f"{kind}.env"
-    return read_environment(file.read_text() if file.exists() else "")
+    return read_environment(_text_if_present(SETTINGS / f"{kind}.env"))
 
 
 def _old_settings() -> str:
-    return NODE_FILE.read_text() if NODE_FILE.exists() else ""
+    return _text_if_present(NODE_FILE)
+
+
+def _text_if_present(file: Path) -> str:
+    try:
+        return file.read_text()
+    except FileNotFoundError:  # `Path.exists` would also hide an error of the disk
+        return ""
 
 
 def _service_environment() -> dict[str, str]:

@@ -16,6 +16,7 @@ from kvstore.backup.folders.urls import parse_bucket_url, parse_file_url
 from kvstore.common.names import is_url
 from kvstore.common.setting_values import parse_processes
 from kvstore.errors import BadRequest
+from kvstore.system.paths import exists
 
 HELP: Final = """\
 Usage: bootstrap_cluster.sh [options] [HOST[:PORT[:HTTP_PORT]] ...] [-- SERVE_OPTION ...]
@@ -167,7 +168,7 @@ def parse(arguments: list[str]) -> Options | None:
 
 def _check_backup_folders(options: Options) -> None:
     """Check the folders of the backup services, and replace ``file://`` URLs with their paths."""
-    has_services = options.service or (options.dir / "service").exists()
+    has_services = options.service or exists(options.dir / "service")
     if has_services and is_url(options.backup):
         options.backup = _backup_place("--backup", options.backup)
     if "--continuous-backup" in options.given:

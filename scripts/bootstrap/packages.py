@@ -15,6 +15,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, NamedTuple
 
+from kvstore.system.paths import exists
+
 ROOT: Final = Path(__file__).parents[2]
 LOCK: Final = ROOT / "requirements.lock"
 _FOR_SOME_PYTHONS: Final = re.compile(r" ; python_full_version [^\\]*")
@@ -49,7 +51,7 @@ class Packages:
         lock = folder / "requirements.txt"
         # pip compares conditions with the Python that runs it, not with the one it downloads for.
         wanted = _FOR_SOME_PYTHONS.sub(" ", LOCK.read_text())
-        if not lock.exists() or lock.read_text() != wanted:
+        if not exists(lock) or lock.read_text() != wanted:
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
             incomplete = folder / "incomplete.txt"

@@ -15,6 +15,7 @@ import json
 import sys
 from typing import TYPE_CHECKING, Final
 
+from kvstore.system.paths import exists, is_dir
 from scripts.bootstrap.options import Options, UsageError, field_of, shown
 
 if TYPE_CHECKING:
@@ -33,14 +34,14 @@ def recall(options: Options) -> None:
     """Add the options of earlier runs that the command line does not give, and say so."""
     file = options.dir / _FILE
     try:
-        kept = dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
+        kept = dict(json.loads(file.read_text(encoding="utf-8"))) if exists(file) else {}
     except (ValueError, TypeError) as error:
         raise UsageError(f"{file} is damaged ({error}): remove it, and give all options") from None
     if options.hosts or options.hosts_file:
         kept = {name: value for name, value in kept.items() if name not in _ONLY_WITHOUT_HOSTS}
     if options.secure:
         kept.pop("--insecure", None)
-    elif options.certs.is_dir() and kept.pop("--insecure", None) and not options.insecure:
+    elif is_dir(options.certs) and kept.pop("--insecure", None) and not options.insecure:
         print(
             f"--insecure of an earlier run is not used, because {options.certs} has certificates",
             file=sys.stderr,

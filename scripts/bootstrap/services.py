@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from kvstore.common.setting_values import parse_bool
+from kvstore.system.paths import exists
 from scripts.bootstrap.health import READY, Health
 from scripts.bootstrap.install_node import (
     DATA,
@@ -301,7 +302,7 @@ class Services:
             if certs is not None:
                 for name in ("ca.crt", "node.crt", "node.key"):
                     file = certs / name  # missing only in a dry run
-                    bundle.writestr(f"certs/{name}", file.read_bytes() if file.exists() else b"")
+                    bundle.writestr(f"certs/{name}", file.read_bytes() if exists(file) else b"")
             if self._packages.release not in releases and not self._options.dry_run:
                 bundle.write(LOCK, LOCK.name)
                 for wheel in self._packages.collect(kind):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import signal
@@ -11,6 +12,7 @@ import subprocess
 import pytest
 
 from kvstore.storage.datadir import DataDir
+from scripts.bootstrap.hosts import saved_hosts
 from scripts.bootstrap.lost_data import SET_ASIDE
 from scripts.bootstrap.options import node_at, parse
 from scripts.bootstrap.process_counts import absent
@@ -72,6 +74,16 @@ def test_a_folder_that_records_a_cluster_never_founds_another(bootstrap, tmp_pat
     assert list(bootstrap.pids()) == ["n2"]
     (tmp_path / "n1").rename(bootstrap.directory / "n1")
     succeed(bootstrap)
+
+
+def test_a_record_that_cannot_be_read_is_not_taken_for_a_first_run(tmp_path, monkeypatch):
+    def fail(*_, **__):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", fail)
+        with pytest.raises(OSError, match="Input/output"):
+            saved_hosts(tmp_path)
 
 
 @pytest.mark.long

@@ -130,6 +130,21 @@ def test_an_open_cluster_grows_keeps_its_backups_and_is_never_founded_again(tmp_
         Operator(tmp_path / "new", machines).run("--service", "--insecure", second)
 
 
+def test_a_python_in_a_home_folder_is_refused_before_any_change(tmp_path):
+    with SystemdMachines(tmp_path, 1) as machines:
+        operator = Operator(tmp_path / "admin", machines)
+        (host,) = machines.hosts
+        machines.run(
+            host,
+            "mkdir /root/python && mount --rbind /usr/local /root/python"
+            " && mount -t tmpfs tmpfs /usr/local/bin"
+            " && ln -s /root/python/bin/python3.14 /usr/local/bin",
+        )
+        refusal = operator.run("--service", host, status=1)
+        assert "its Python /root/python/bin/python3.14 is in a home folder" in refusal
+        assert not list((machines.root(host) / "opt").iterdir())
+
+
 def test_mistakes_are_corrected_and_data_stays_on_its_disk(tmp_path):
     with SystemdMachines(tmp_path, 3) as machines:
         operator = Operator(tmp_path / "admin", machines)
