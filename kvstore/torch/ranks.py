@@ -5,14 +5,16 @@ An exception in one process is raised in all of them. Otherwise the others would
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
+from torch.distributed.checkpoint.api import CheckpointException
 
 from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 
 def own_rank() -> int:
@@ -52,6 +54,18 @@ def on_rank_0[T](call: Callable[[], T], group: dist.ProcessGroup | None = None) 
     results: list[Any] = on_all_ranks(call if own_rank() == 0 else lambda: None, group)
     result: T = results[0]
     return result
+
+
+@contextmanager
+def interrupts_unwrapped() -> Iterator[None]:
+    """Raise this process's Ctrl-C or `SystemExit` as such, and not as PyTorch's failed transfer."""
+    try:
+        yield
+    except CheckpointException as error:
+        failure, _ = error.failures.get(own_rank(), (None, None))
+        if isinstance(failure, KeyboardInterrupt | SystemExit):
+            raise failure from None
+        raise
 
 
 def _is_destroyed(group: dist.ProcessGroup) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -32,6 +34,25 @@ def test_the_training_loop_resumes_exactly(cluster, db):
     run([loop], cluster, resumed)
     assert resumed["done"] == 80
     assert torch.equal(resumed["model"].weight, weights)
+
+
+def test_a_job_that_gets_sigterm_saves_at_the_end_of_its_step(db, request):
+    from kvstore.torch.checkpoints import Checkpoints
+
+    _, _, section = (ROOT / "docs/use/training.md").read_text().partition("### Preemption")
+    program = section.split("```py\n")[1].split("```")[0]
+    checkpoints, state = Checkpoints("kv://runs/7"), {}
+
+    def train(step):
+        if step == 33:
+            signal.raise_signal(signal.SIGTERM)
+        state["trained"] = step
+
+    request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM)))
+    with pytest.raises(SystemExit, match="143"):
+        exec(program, {"checkpoints": checkpoints, "state": state, "done": 0, "train": train})
+    found = {"trained": 0}
+    assert (checkpoints.load_newest(found), found) == (33, {"trained": 33})
 
 
 def test_the_workers_of_a_data_loader_read_every_vector(cluster, db, tmp_path):
