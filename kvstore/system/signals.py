@@ -69,6 +69,16 @@ def stop_signals_caught(function: Callable[[], None]) -> Iterator[None]:
             signal.signal(number, usual)
 
 
+@contextmanager
+def sigterm_as_interrupt() -> Iterator[None]:
+    """Let SIGTERM raise `KeyboardInterrupt` within a block, as Ctrl-C does."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
 def send_signal(process: subprocess.Popen[bytes], number: int) -> None:
     """Send a signal to a running process.
 

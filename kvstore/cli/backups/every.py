@@ -21,6 +21,7 @@ from kvstore.backup.nodes import Nodes
 from kvstore.cli.backups.output import warn
 from kvstore.cli.output import Duration, ExitStatus
 from kvstore.errors import KVError, OutcomeUnknown, Unavailable
+from kvstore.system.signals import sigterm_as_interrupt
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -134,23 +135,21 @@ def _lock_again(folder: BackupFolder, every_s: float, lost: LockLost) -> ExitSta
     """
     log(f"the lock on {folder} was lost: starting over if no other backup holds it")
     lock = ExitStack()
-    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        for failures in count(1):
-            try:
-                lock.enter_context(folder.locked())
-            except (Unavailable, OutcomeUnknown) as error:
-                log(f"no point was saved, and the backup will try again: {error}")
-                time.sleep(schedule.pause_s(every_s, 0, failures))
-            else:
-                return lock
+        with sigterm_as_interrupt():
+            for failures in count(1):
+                try:
+                    lock.enter_context(folder.locked())
+                except (Unavailable, OutcomeUnknown) as error:
+                    log(f"no point was saved, and the backup will try again: {error}")
+                    time.sleep(schedule.pause_s(every_s, 0, failures))
+                else:
+                    return lock
     except FolderBusy:
         raise lost from None
     except KeyboardInterrupt:
         lock.close()
         log("stopped without a last point: the lock was lost")
-    finally:
-        signal.signal(signal.SIGTERM, handler)
     return None
 
 

@@ -1,6 +1,7 @@
 """The restores that are refused, the commands that they offer, and the keys that they spare."""
 
 import shlex
+import signal
 import subprocess
 
 import pytest
@@ -100,6 +101,19 @@ def test_an_interrupted_restore_says_how_to_continue(node_db, run, monkeypatch):
     follow(line)
     assert node_db.get("large") == large
     assert recipes.queue(node_db, "mail").waiting() == 1
+
+
+def test_sigterm_interrupts_a_restore_as_ctrl_c_does(node_db, run, monkeypatch, request):
+    node_db.put("price", 1)
+    run("backup")
+    node_db.delete("price")
+    before = signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a failure must not end pytest
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
+    with monkeypatch.context() as patch:
+        patch.setattr(Restoring, "run", lambda *_: signal.raise_signal(signal.SIGTERM))
+        (line,) = offered(run("restore", status=130))
+    follow(line)
+    assert node_db.get("price") == 1
 
 
 @pytest.mark.parametrize("size", [10, 1_100_000])
