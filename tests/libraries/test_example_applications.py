@@ -43,7 +43,7 @@ async def db(url, monkeypatch):
 
 @pytest.fixture
 async def web(db):
-    from httpx import ASGITransport, AsyncClient
+    from httpx2 import ASGITransport, AsyncClient
 
     from examples.link_board import app, lifespan
 

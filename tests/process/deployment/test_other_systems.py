@@ -107,12 +107,12 @@ def test_a_revision_with_a_program_is_downloaded_and_removed(url, tmp_path):
 @pytest.mark.usefixtures("system")
 @pytest.mark.long
 def test_a_model_is_served_and_its_engine_ends_with_the_replica(url, tmp_path):
-    import httpx
+    import httpx2
 
     with kvstore.connect(url) as db, services(url, tmp_path) as started:
         publish(Registry(db), "atlas", Oslo="Norway")
         gateway, replica = started.gateway(), started.replica("atlas")
-        with httpx.Client(base_url=gateway.url, timeout=WAIT_S, trust_env=False) as http:
+        with httpx2.Client(base_url=gateway.url, timeout=WAIT_S, trust_env=False) as http:
             answer = http.post("/v1/completions", json={"model": "atlas", "prompt": "Oslo"})
         assert "Norway" in answer.text
         engine = replica.engine()
