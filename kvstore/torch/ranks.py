@@ -63,6 +63,8 @@ def interrupts_unwrapped() -> Iterator[None]:
         yield
     except CheckpointException as error:
         failure, _ = error.failures.get(own_rank(), (None, None))
+        while isinstance(failure, SystemError):  # PyTorch's C++ reader goes on after an error
+            failure = failure.__cause__
         if isinstance(failure, KeyboardInterrupt | SystemExit):
             raise failure from None
         raise
