@@ -31,7 +31,7 @@ from tests.simulation.search.shrink import Shrinker, run, story
 from tests.simulation.workloads.points import with_points
 from tests.simulation.workloads.watches import changes_of
 
-RUN_SEEDS = 10
+RUN_SEEDS = 20
 """Seeds in one task of a worker."""
 
 AGAIN_SEEDS = 50
@@ -114,9 +114,7 @@ def run_seed(seed: int) -> Summary:
 def run_seeds(seeds: range) -> list[Summary]:
     """Run several seeds in a worker."""
     quiet()
-    summaries = [run_seed(seed) for seed in seeds]
-    gc.collect()
-    return summaries
+    return [run_seed(seed) for seed in seeds]
 
 
 def missing_work(summaries: list[Summary]) -> list[str]:
@@ -126,6 +124,14 @@ def missing_work(summaries: list[Summary]) -> list[str]:
         for name, seeds_min in WORK_DUE.items()
         if len(summaries) >= seeds_min and not any(getattr(one, name) for one in summaries)
     ]
+
+
+def workers(jobs: int) -> ProcessPoolExecutor:
+    """Return a pool that uses each process once.
+
+    A run does not close its clients, and their finalizers keep the whole simulation in memory.
+    """
+    return ProcessPoolExecutor(jobs, max_tasks_per_child=1)
 
 
 def quiet() -> None:
@@ -213,7 +219,7 @@ def _walk(wanted: range, jobs: int) -> list[Summary]:
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with (
         Progress(*columns, TimeRemainingColumn(), disable=not sys.stderr.isatty()) as progress,
-        ProcessPoolExecutor(jobs) as pool,
+        workers(jobs) as pool,
     ):
         task = progress.add_task("seeds", total=len(wanted))
         chunks = [wanted[at : at + RUN_SEEDS] for at in range(0, len(wanted), RUN_SEEDS)]
