@@ -85,6 +85,7 @@ def test_every_workload_keeps_simulated_nodes_busy():
 
 
 @pytest.mark.long
+@pytest.mark.longest
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
 def test_real_nodes_get_no_more_than_their_core(tmp_path):
     samples = real.measure_real(Plan(sizes=[3], rounds=1, window_s=0.2), tmp_path)

@@ -8,7 +8,7 @@ import pytest
 from tests.mutants import plugin
 from tests.mutants.runner import Mutant, Runner
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.longest]
 
 SOURCE = "def double(x):\n    return x * 2\n"
 TEST = "from core.numbers import double\ndef test_double():\n    assert double(2) == 4\n"

@@ -302,6 +302,7 @@ PLANTS = {
 
 
 @pytest.mark.long
+@pytest.mark.longest
 @pytest.mark.parametrize("name", PLANTS)
 def test_the_walk_finds_a_planted_bug(name, monkeypatch):
     method, right, wrong = PLANTS[name]

@@ -32,6 +32,7 @@ UNKNOWN = {NO_ANSWER, 502, 504}
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.longest,
     pytest.mark.skipif(not are_installed(), reason="nginx or haproxy is not installed"),
 ]
 
@@ -350,7 +351,6 @@ class Counters:
         assert name not in counter or last in applied
 
 
-@pytest.mark.longest
 @pytest.mark.parametrize("name", FILES)
 def test_counters_stay_exact_through_kills_a_restart_and_an_overload(cluster, ports, db, name):
     counters = Counters()

@@ -34,6 +34,7 @@ from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.longest,
     pytest.mark.timeout(900),
     pytest.mark.skipif(
         not (network_namespaces.available() and shutil.which("prometheus")),

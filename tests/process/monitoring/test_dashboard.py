@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.longest,
     pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium on PATH"),
 ]
 EVIL = "<img src=x onerror=document.title='run'>"

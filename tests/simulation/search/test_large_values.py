@@ -225,10 +225,11 @@ def files_go_before_their_rows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.longest
 @pytest.mark.parametrize(
     "plant",
     [
-        pytest.param(nothing_is_collected, marks=pytest.mark.long),
+        nothing_is_collected,
         orphans_are_left,
         content_in_use_is_deleted,
         files_are_left,
