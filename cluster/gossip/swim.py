@@ -413,6 +413,7 @@ class Swim:
         self._broadcasts.put(update, sends=sends_max - ACCUSATION_SENDS if suspect else 0)
         if suspect:
             self._suspicions[node] = self._suspicion(update.accuser, now_ms)
+        if member.state is not MemberState.ALIVE:
             next_ms = now_ms + self._settings.probe_interval_ms
             self._period_due_ms = min(self._period_due_ms, next_ms)  # an idle node wakes up
 

@@ -118,6 +118,18 @@ def test_a_ping_tells_a_suspected_member_that_it_is_suspected() -> None:
     assert MemberUpdate(2, 0, SUSPECT, 9) in ack.updates
 
 
+@pytest.mark.parametrize("state", [SUSPECT, DEAD, STOPPED])
+def test_an_idle_node_wakes_up_when_it_hears_of_a_failure(state):
+    """Otherwise it could miss the member's return for its whole long period (seed 748750552)."""
+    swim = make_swim(2, 3)
+    swim.is_idle = True
+    [(target, ping)] = swim.tick(0)
+    swim.on_message(target, PingAck(ping.number, []), 1)
+    assert swim.next_due_ms() == 1_000
+    swim.on_message(2, Ping(1, [MemberUpdate(3, 0, state, 2)]), 10)
+    assert swim.next_due_ms() == 110
+
+
 def test_only_new_and_needed_confirmations_are_gossiped() -> None:
     suspicion = Suspicion(2, 0, expected=2, timeout_ms_min=500, timeout_ms_max=3_000)
     gossiped = [accuser for accuser in (2, 3, 3, 4, 5) if suspicion.confirm(accuser)]
