@@ -64,7 +64,7 @@ class GossipCluster:
         self._waiting: dict[NodeId, list[Step]] = {}
         self.nodes = {node: self._new(node) for node in self._ids}
         for node in self.nodes:
-            self._tick_at(node, self.now_ms + self.rng.randrange(settings.probe_interval_ms))
+            self._tick_at(node, self.now_ms + 1 + self.rng.randrange(settings.probe_interval_ms))
 
     def _new(self, node: NodeId) -> Swim:
         swim = Swim(node, self._settings, random.Random(self.rng.random()), self.now_ms)
