@@ -123,7 +123,7 @@ class Indexer:
         before_us = engine.waited_us()
         try:
             self._advance(interval_ms)
-        except EngineError as error:  # if a write has failed, the next commit stops the node
+        except EngineError as error:  # if a write has failed, the commit below stops the node
             if not self._error:
                 log.warning("the ordered index has to wait", reason=str(error))
             self._error = str(error)
@@ -132,7 +132,7 @@ class Indexer:
             self._error = ""
             pause_ms = PAUSE_FACTOR * (engine.waited_us() - before_us) // 1_000
         self._paused_until_ms = self._now_ms() + pause_ms
-        if engine.written_bytes != written_bytes:
+        if self._error or engine.written_bytes != written_bytes:
             # Otherwise the fsync of a client's next write would have to wait for all steps so far.
             self._commit.write(engine.batch(), lambda: None)
 

@@ -106,3 +106,15 @@ def test_the_scrub_notices_a_missing_row_and_the_index_is_built_again(c):
     assert page(c) == KEYS[:20]
     (problem,) = node.indexer.problems()
     assert "lacks a key" in problem
+
+
+def test_a_failed_write_of_the_index_stops_the_node_without_waiting_for_a_client(c):
+    """Seed 748750921 found a node that ran on, and then failed a much later write."""
+    start(c)
+    run_until(c, "ready")
+    c.pass_time(30)
+    machine = c.machines[0]
+    machine.disk.engine.index.discard()
+    machine.disk.fail_next_write = True
+    assert c.universe.run(c.universe.now + 60, lambda: not machine.disk.fail_next_write)
+    assert c.universe.run(c.universe.now + 0.1, lambda: machine.node is None)
