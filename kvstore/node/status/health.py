@@ -142,7 +142,7 @@ class Health:
         now_ms = self._clock.now_ms()
         is_due = now_ms - self._checked_ms >= CHECK_INTERVAL_MS
         if is_due or space.full or is_small:
-            self._engine.check_directory()  # so that a store that is only read stops too
+            self._engine.check_writable()  # so that a store that is only read stops too
             self.check_space(offered_bytes)
         if is_due:
             self._note_emptied()
