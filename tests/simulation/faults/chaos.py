@@ -356,7 +356,10 @@ class Chaos:
                 if outside:
                     world.let_join(rng.choice(outside))
             case "leave":
-                self.ask(Leave(machine.host), rng)
+                # A machine that is left alone has to trust its clock, so a right one stays (R50).
+                right = world.machines[(world.seed + 1) % world.plan.nodes]
+                if not world.plan.leaps_s or machine is not right:
+                    self.ask(Leave(machine.host), rng)
             case "weigh":
                 self.ask(Weigh(machine.host, rng.choice((0.1, 0.5, 1.0, 3.0))), rng)
             case "replicate":
