@@ -2,7 +2,8 @@
 
 A writer stores the *rungs* of a new ladder one after the other, and the *top* with or after the
 last one. Meanwhile, read-only transactions look at the ladder. Each run must find no gap between
-the rungs, and all rungs if it finds the top.
+the rungs, and all rungs if it finds the top. Some writers then delete the ladder, so that rungs
+come and go between a scan and its validation (rule 33).
 
 Stamps are used only by the first run of a function, and save a validation only if the range was
 quiet before. The competing workloads of `phantoms` seldom get there, so each ladder has a prefix of
@@ -52,6 +53,8 @@ class Ladder:
         with suppress(OutcomeUnknown, *REFUSALS):
             for keys in steps:
                 await self._db.batch(dict.fromkeys(keys, 1))
+            if self._rng.random() < 0.5:
+                await self._db.batch({}, deletes=[self._top, *self._rungs])
 
     async def _read(self):
         await self._pause(2)
