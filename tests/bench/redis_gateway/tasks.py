@@ -151,7 +151,7 @@ def _commands_table(results: dict[str, dict[str, Figures]]) -> str:
         ours = servers["kvstore"]
         cpu = f"{ours.cpu_ms:.1f} ({ours.nodes_ms:.1f})"
         requests = [f"{ours.reads:.1f}", f"{ours.batches:.1f}"]
-        rows.append([title, f"{servers['always'].cpu_ms:.1f}", cpu, *requests])
+        rows.append([title, f"{servers['always'].cpu_ms:.2f}", cpu, *requests])
     what = "CPU time for each, in ms (of that, the nodes)"
     return table([what, "Redis", "ringkv", "reads", "batches"], rows)
 
