@@ -34,7 +34,10 @@ UNITS_FOLDER: Final = ROOT / "redis-7.0.15"
 KVSTORE: Final = Path(sys.executable).with_name("kvstore")
 # A normal exit would wait for ever for a worker process that a failed test has left behind.
 PYTEST_MAIN: Final = "import os, pytest; os._exit(pytest.console_main())"
-PYTEST: Final = ("-c", PYTEST_MAIN, "-q", "--tb=line", "--timeout=300")
+PYTEST_OPTIONS: Final = ("-q", "--tb=line", "--timeout=300")
+PYTEST: Final = ("-c", PYTEST_MAIN, *PYTEST_OPTIONS)
+# Three tests of RQ give a worker 0.5 s to start. Without `fork`, they fail on Redis too.
+USE_FORK: Final = "import multiprocessing; multiprocessing.set_start_method('fork')"
 PLUGINS: Final = ("asyncio", "timeout", "xprocess", "rerunfailures", "celery")
 TOOLS: Final = (
     "pytest",
@@ -121,7 +124,7 @@ SUITES: Final = (
             *[f"tests/test_{name}.py" for name in ("pubsub", "encoding")],
         ),
     ),
-    Suite("rq==3.1.0", ".", (*PYTEST, "tests")),
+    Suite("rq==3.1.0", ".", ("-c", f"{USE_FORK}; {PYTEST_MAIN}", *PYTEST_OPTIONS, "tests")),
     Suite("kombu==5.7.0", ".", (*PYTEST, "t/integration/test_redis.py")),
     Suite("cachelib==0.17.2", "tests", (*PYTEST, "-p", "no:asyncio", "test_redis_cache.py")),
     Suite(
