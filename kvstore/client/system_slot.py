@@ -57,9 +57,9 @@ class SystemSlot:
         """
         number = next(self._numbers)
         until_ms = self._now_ms() + timeout_ms
-        retry = False
         unknown = None
         while True:
+            retry = unknown is not None  # R5: a refused attempt has written nothing
             left_ms = max(until_ms - self._now_ms(), 1)
             request = Request(
                 id=0,
@@ -87,4 +87,3 @@ class SystemSlot:
             if self._now_ms() + 1_000 * pause_s >= until_ms:
                 return unknown or result
             await asyncio.sleep(pause_s)
-            retry = True

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvstore.cluster.ballot import Ballot
-from kvstore.cluster.operations import Conflict, Done, Stale
+from kvstore.cluster.operations import Code, Conflict, Done, Failed, Stale
 from kvstore.cluster.records import pack_version
 from kvstore.cluster.topology.document import Node, Topology
-from kvstore.errors import Unavailable
+from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.membership.topology_record import TopologyRecord
 from kvstore.wire.protocol import Request, Response
 
@@ -56,7 +56,7 @@ async def replace(slot: Slot) -> bool:
     node = Node(1, "n1", "n1:7401", "n1:8401", "", 1.0)
     topology = Topology("c", "test", 1, 8, 3, (node,))
     record = TopologyRecord(slot.submit, FakeClock(), Random(1))
-    return await record.replace(topology, READ, 100)
+    return await record.replace(topology, READ, 1_000)
 
 
 async def test_a_document_older_than_the_key_log_can_be_replaced() -> None:
@@ -67,6 +67,23 @@ async def test_a_document_older_than_the_key_log_can_be_replaced() -> None:
     assert second.number != first.number
     assert not second.retry
     assert second.ops == first.ops
+
+
+@pytest.mark.parametrize("refusal", [Code.OVERLOADED, Code.UNAVAILABLE])
+async def test_an_attempt_after_a_refusal_is_a_first_attempt(refusal) -> None:
+    """R5: a retry that is older than the key log would get only "outcome unknown"."""
+    slot = Slot(Failed(refusal, "not now"), Stale(NEWER), Done(NEWER))
+    assert await replace(slot)
+    assert not any(request.retry for request in slot.requests)
+
+
+async def test_every_attempt_after_an_unknown_outcome_is_a_retry() -> None:
+    slot = Slot(Failed(Code.UNKNOWN, "no answer"), Failed(Code.OVERLOADED, "not now"))
+    with pytest.raises(OutcomeUnknown):
+        await replace(slot)
+    first, *later = slot.requests
+    assert len(later) > 1
+    assert {(request.number, request.retry) for request in later} == {(first.number, True)}
 
 
 async def test_a_document_that_another_has_replaced_is_left_alone() -> None:
