@@ -311,7 +311,8 @@ class HttpClient:
             self.close()
         if self._connection is None:
             host, _, port = self._addresses[0].rpartition(":")
-            limit = min(seconds, CONNECT_S)
+            # Without a next address, giving up early would only pile up abandoned TLS handshakes.
+            limit = seconds if self._is_balanced else min(seconds, CONNECT_S)
             connection = (
                 http.client.HTTPSConnection(host, int(port), timeout=limit, context=self._tls)
                 if self._tls
