@@ -67,8 +67,6 @@ class ClockVote:
         self._machines = {me: ""}
         self._offsets = {me: 0}
         """The first reading of each clock since the last jump. So drift adds up to a jump."""
-        self._abstainers: set[NodeId] = set()
-        """The nodes of release 0.12, which do not tell their time."""
         self._middle: tuple[int, int] | None = None
         """The two middle offsets when the time was last known."""
         self._latest = 0
@@ -96,20 +94,14 @@ class ClockVote:
         self._count()
 
     def note(
-        self, node: NodeId, unix_ms: int | None, asked_ms: int | None, now_ms: int, own_ms: int
+        self, node: NodeId, unix_ms: int, asked_ms: int | None, now_ms: int, own_ms: int
     ) -> None:
-        """Note the time in a peer's message, which is None from release 0.12.
+        """Note the time in a peer's message.
 
         If the message is an answer, ``asked_ms`` is when this node sent the question. Any other
         message may be old, and shows only that the peer's clock is at least at ``unix_ms``.
         """
         if node == self._me or node not in self._machines:
-            return
-        if unix_ms is None:
-            if node not in self._abstainers:
-                self._abstainers.add(node)
-                self._offsets.pop(node, None)
-                self._count()
             return
         if (known := self._offsets.get(node)) is not None:
             is_ahead = unix_ms - now_ms > known + JUMP_MS
@@ -118,13 +110,11 @@ class ClockVote:
                 return
             self.restart(now_ms, own_ms)
         if asked_ms is not None and 0 <= now_ms - asked_ms <= ROUND_TRIP_MS_MAX:
-            self._abstainers.discard(node)
             self._offsets[node] = unix_ms - (asked_ms + now_ms) // 2
             self._count()
 
     def _count(self) -> None:
-        machines = {n: name for n, name in self._machines.items() if n not in self._abstainers}
-        cast, voters = votes(self._offsets, machines)
+        cast, voters = votes(self._offsets, self._machines)
         early, late = median_low(cast), median_high(cast)
         # A known time stays known when machines join, which may never answer.
         has_majority = self.is_known or 2 * len(cast) > voters

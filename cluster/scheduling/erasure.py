@@ -5,8 +5,8 @@ cannot change its log alone, because replicas at equal positions have equal logs
 last *old* delete in each log, and asks the slot's primary to remove the entries up to it.
 
 Many rules rely on a log having at least the length of a short one. So the primary first *pads* the
-log with operations that change nothing, and then trims it as the budget would. No other module, and
-no earlier release, needs to know about erasing.
+log with operations that change nothing, and then trims it as the budget would. No other module
+needs to know about erasing.
 
 The requests have no answer. The node sees the result in its own logs, and repeats them until then.
 """
@@ -106,12 +106,8 @@ class Erasure:
         """Positions that the slots had at least the age limit ago, by the monotonic clock."""
         self.has_clients = True
         """False while a closed store is compacted. An undated delete then counts as old."""
-        self.capable: set[NodeId] = {ctx.me}
-        """The nodes that are known to run release 0.13 or later."""
         self.failed_slots = 0
         """The number of logs that may have kept old deletes in the last erasure."""
-        self.blocked_by: set[NodeId] = set()
-        """The members and learners of those slots that are not `capable`."""
         self.undated_slots = 0
         """The number of logs that have kept deletes of unknown age in the last erasure."""
 
@@ -129,7 +125,6 @@ class Erasure:
         }
         self._progress_ms = self._ctx.now_ms
         self.failed_slots = 0
-        self.blocked_by = set()
         self.undated_slots = 0
 
     def tick(self) -> None:
@@ -171,9 +166,6 @@ class Erasure:
         if search.last_delete < slot.log_begin:
             self.undated_slots += search.last_undated >= slot.log_begin
             self._end(number)
-        elif older := set(slot.config.everyone) - self.capable:
-            self.blocked_by |= older
-            self._end(number, has_failed=True)
         elif search.resend_at_ms <= self._ctx.now_ms and self._primary_of(slot) is not None:
             return slot
         return None
@@ -216,7 +208,7 @@ class Erasure:
         primary = self._primary_of(slot)
         if primary == ctx.me:
             on_erase(slot, request, ctx)
-        elif primary in self.capable:
+        elif primary is not None:
             ctx.out.send[primary].append(request)
 
     def _end(self, number: int, *, has_failed: bool = False) -> None:

@@ -231,7 +231,7 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
         click.echo(f"insecure (open to anyone who can reach the ports): {', '.join(insecure)}")
     if index := _index_summary(report.nodes):
         click.echo(f"ordered index: {index}")
-    now_ms = report.unix_ms or int(1_000 * time.time())
+    now_ms = report.unix_ms
     if report.backup_ms:
         click.echo(f"last backup: {human_time(now_ms - report.backup_ms)} ago")
     if point := report.backup_point:

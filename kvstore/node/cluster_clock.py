@@ -51,7 +51,7 @@ class ClusterClock:
         self._vote.must_ask = False  # the handshakes bring the first readings
         self._ask = ask
 
-    def note(self, node: NodeId, unix_ms: int | None, asked_ms: int | None) -> None:
+    def note(self, node: NodeId, unix_ms: int, asked_ms: int | None) -> None:
         """Note the time in a peer's message; see `ClockVote.note`."""
         self._vote.note(node, unix_ms, asked_ms, self.now_ms(), self.own.unix_ms())
         if self._vote.must_ask:

@@ -16,12 +16,10 @@ from kvstore.storage.engine import CompactionStatus
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.scheduling.erasure import Erasure
     from kvstore.node.tasks import Tasks
     from kvstore.storage.engine import Engine
     from kvstore.storage.tick_store import TickStore
-    from kvstore.wire.protocol import Hello
 
 POLL_S: Final = 0.05
 
@@ -35,7 +33,6 @@ class Compactions:
         engine: Rewrites the files.
         tasks: The node's background tasks.
         wake: Starts a tick.
-        name_of: Returns the name of a node.
     """
 
     def __init__(
@@ -45,23 +42,14 @@ class Compactions:
         engine: Engine,
         tasks: Tasks,
         wake: Callable[[], None],
-        name_of: Callable[[NodeId], str],
     ) -> None:
         self._erasure = erasure
         self._store = store
         self._engine = engine
         self._tasks = tasks
         self._wake = wake
-        self._name_of = name_of
         self._is_erasing = False
         self._erasure_error = ""
-
-    def note_peer(self, hello: Hello) -> None:
-        """Record from a node's handshake whether it can erase (rule 20 of `protocol.md`)."""
-        if hello.release is None:  # 0.12, perhaps after a downgrade
-            self._erasure.capable.discard(hello.node)
-        else:
-            self._erasure.capable.add(hello.node)
 
     def start(self) -> None:
         """Start a compaction, unless one is running."""
@@ -90,12 +78,6 @@ class Compactions:
         while erasure.is_running:  # noqa: ASYNC110 - the core has no events
             await asyncio.sleep(POLL_S)
         self._store.flush()
-        if erasure.blocked_by:
-            names = ", ".join(sorted(map(self._name_of, erasure.blocked_by)))
-            return (
-                f"all nodes must run release 0.13 or later; upgrade or start {names}, and run the"
-                " command again"
-            )
         if erasure.failed_slots:
             return (
                 f"{erasure.failed_slots} of its slots take no writes or are damaged, or the node"
@@ -104,8 +86,7 @@ class Compactions:
             )
         if erasure.undated_slots:
             return (
-                "their age is unknown, because they were deleted under release 0.12 or a wrong"
-                " clock; run the command again after twice --key-log-minutes (20 minutes by"
-                " default)"
+                "their age is unknown, because the time of their deletion is missing or wrong; run"
+                " the command again after twice --key-log-minutes (20 minutes by default)"
             )
         return ""

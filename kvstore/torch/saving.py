@@ -3,7 +3,7 @@
 PyTorch assumes that a leaf which is not sharded is equal on all ranks, and stores the copy of any
 one rank. That is wrong for random generators, batch statistics, and the optimizer of a
 `FullyShardedDataParallel` model. So the ranks compare digests, and each rank also stores the leaves
-that differ in an extra entry, its `own_entry`. Earlier releases ignore these entries.
+that differ in an extra entry, its `own_entry`.
 """
 
 from __future__ import annotations

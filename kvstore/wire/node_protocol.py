@@ -95,7 +95,7 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=82):
         start: Identifies the current run of the sender's process (`topology.starts`).
         room_bytes: The sender's free disk space, not counting the space that it keeps in reserve.
         disk: An id that is equal for nodes on the same disk; 0 if unknown.
-        unix_ms: The clock of the sender's machine (rule 50); None from releases up to 0.12.
+        unix_ms: The clock of the sender's machine (rule 50).
         sent_ms: The sender's monotonic time.
         asked_ms: The ``sent_ms`` of the message that this one answers.
     """
@@ -105,8 +105,8 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=82):
     start: Start | None = None
     room_bytes: int | None = None
     disk: int = 0
-    unix_ms: int | None = None
-    sent_ms: int | None = None
+    unix_ms: int = 0
+    sent_ms: int = 0
     asked_ms: int | None = None
 
 

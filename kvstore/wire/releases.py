@@ -5,16 +5,16 @@ that accepts a connection can apply the rule for both sides, also for a release 
 It logs its refusal, and the caller gets the same text.
 
 Releases up to 0.12 do not name themselves, and accept every caller. So the caller checks the
-`Welcome` too. Their age shows only in the fields that their messages lack.
+`Welcome` too.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from kvstore.wire.protocol import Hello, Release, Routes, Welcome
+from kvstore.wire.protocol import Hello, Release, Welcome
 
-THIS_RELEASE: Final = Release(number=(0, 13), oldest_peer=(0, 12))
+THIS_RELEASE: Final = Release(number=(0, 14), oldest_peer=(0, 13))
 """A test compares these numbers with `kvstore.__version__`, and with the last release."""
 
 REFUSAL_REASON: Final = "version"
@@ -29,9 +29,9 @@ def release_conflict(hello: Hello, welcome: Welcome) -> str:
     Both sides log this text, so it says neither "this node" nor "you".
     """
     for old, new in ((hello, welcome), (welcome, hello)):
-        if new.release is None or _number_of(old) >= new.release.oldest_peer:
+        if new.release is None or (old.release and old.release.number >= new.release.oldest_peer):
             continue
-        runs = _dotted(_number_of(old)) + (" or earlier" if old.release is None else "")
+        runs = _dotted(old.release.number) if old.release else "0.12 or earlier"
         advice = "" if _is_client(old) else f". {_ADVICE_FOR_NODES}"
         return (
             f"{_name_of(old)} runs release {runs}, but {_name_of(new)} runs "
@@ -39,28 +39,6 @@ def release_conflict(hello: Hello, welcome: Welcome) -> str:
             f"upgrade {_name_of(old)}{advice}"
         )
     return ""
-
-
-def outdated_routes(routes: Routes) -> str:
-    """Return what to upgrade if a node of 0.11 or earlier has sent this table; otherwise "".
-
-    The `Welcome` of 0.6 to 0.11 is the same as that of 0.12, but their routing table is not.
-    """
-    if routes.readable is not None or routes.since or not routes.slot_count:
-        return ""
-    return (
-        f"that node runs release 0.11 or earlier, but release {_dotted(THIS_RELEASE.number)} needs "
-        f"at least {_dotted(THIS_RELEASE.oldest_peer)}: upgrade the cluster. {_ADVICE_FOR_NODES}"
-    )
-
-
-def _number_of(sender: Hello | Welcome) -> tuple[int, int]:
-    """Return the sender's release. If it names none, return the latest that it can be."""
-    if sender.release is not None:
-        return sender.release.number
-    if isinstance(sender, Hello):
-        return (0, 10) if sender.backs_off is None else (0, 12)
-    return (0, 12) if sender.knows_transactions else (0, 5)
 
 
 def _is_client(sender: Hello | Welcome) -> bool:

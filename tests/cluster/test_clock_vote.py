@@ -110,14 +110,10 @@ def test_an_answer_to_a_question_from_before_a_reboot_does_not_count():
     assert node.error is None
 
 
-@pytest.mark.parametrize("is_downgraded", [False, True])
-def test_a_wrong_clock_does_not_win_when_the_only_other_reading_goes(is_downgraded):
+def test_a_wrong_clock_does_not_win_when_the_only_other_reading_goes():
     node = Voter("abc", own_error=DAY_MS)
     node.hear(1)
-    if is_downgraded:
-        node.vote.note(1, None, node.now, node.now, node.clock(0))
-    else:
-        node.vote.set_members({0: "a", 2: "c"}, node.now, node.clock(0))
+    node.vote.set_members({0: "a", 2: "c"}, node.now, node.clock(0))
     assert node.error is None
 
 
@@ -135,15 +131,6 @@ def test_readings_from_before_a_pause_of_both_clocks_do_not_outvote_a_new_one():
 def test_machines_that_join_and_never_answer_do_not_stop_expiry():
     node = Voter("a")
     node.vote.set_members(dict(enumerate("abc")), node.now, node.clock(0))
-    assert node.error == 0
-
-
-def test_nodes_of_the_last_release_are_no_voters_until_they_are_upgraded():
-    node = Voter("abc", own_error=DAY_MS)
-    for old in (1, 2):
-        node.vote.note(old, None, node.now, node.now, node.clock(0))
-    assert node.error == DAY_MS
-    node.hear(1, 2)
     assert node.error == 0
 
 

@@ -132,7 +132,7 @@ def test_r11_content_stays_if_the_copy_would_not_fit_without_it_either():
     assert_keeps_its_content(c)
 
 
-def test_r11_content_stays_if_the_source_is_of_an_earlier_release(monkeypatch):
+def test_r11_content_stays_if_the_source_vouches_for_no_other_copy(monkeypatch):
     monkeypatch.setattr(transfer, "others_hold", lambda *_: -1)
     assert_keeps_its_content(behind())
 

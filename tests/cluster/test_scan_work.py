@@ -114,7 +114,7 @@ def test_r7_a_page_behind_expired_keys_is_answered_only_when_they_are_deleted(mo
     monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", 100)
     live = KEYS[-1:]
     c = with_expired_keys(live)
-    call = c.ask(1, Scan(SLOT, b"", b"", 1, values=False, unconfirmed=True))
+    call = c.ask(1, Scan(SLOT, b"", b"", 1, values=False))
     assert call.answer is None
     c.settle()
     assert call.answer.keys == live

@@ -1,10 +1,8 @@
 """The bytes of batches, intents and decisions."""
 
-import msgspec
 import pytest
 
 from kvstore.cluster.ballot import Ballot
-from kvstore.cluster.operations import Atomic, Delete
 from kvstore.cluster.records import RecordError, encode_record, pack_version
 from kvstore.cluster.replication.steps import CoordinationId
 from kvstore.cluster.replication.transaction_records import (
@@ -21,15 +19,6 @@ from kvstore.cluster.replication.transaction_records import (
 ID = CoordinationId(0, Ballot(1, 1), 5)
 OLD, NEW = pack_version(Ballot(1, 2), 3), pack_version(Ballot(2, 3), 9)
 INTENT = Intent(ID, [b"c"], [(b"a", encode_record(OLD, b"\x01", "a/b", 77)), (b"b", None)])
-
-
-def test_a_batch_in_one_slot_is_read_by_and_from_earlier_releases():
-    class Earlier(msgspec.Struct, array_like=True, tag=5):
-        writes: list[Delete]
-
-    new, old = Atomic([Delete(b"a")]), Earlier([Delete(b"a")])
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(new), type=Earlier) == old
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(old), type=Atomic) == new
 
 
 def test_finished_records_differ_only_in_their_version():

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 from redis.exceptions import ResponseError
 
-from kvstore.cluster.operations import Put
 from kvstore.cluster.replication.watches import Watches
-from kvstore.common.redis_keys import NOTIFICATION, encode, partition_of, tag_of
+from kvstore.common.redis_keys import NOTIFICATION, tag_of
 from kvstore.errors import Unavailable
 from kvstore.node import watching
 
@@ -78,17 +76,6 @@ async def test_select_keeps_subscriptions_and_pubsub_counts_all_databases(gatewa
     assert await db.pubsub_channels() == [b"news"]
     assert await db.pubsub_numsub("news") == [(b"news", 1)]
     assert await db.pubsub_numpat() == 1
-
-
-async def test_a_subscriber_hears_a_transaction_of_release_0_12_in_a_spread_database(gateways):
-    db = await gateways.client(await gateways.open(SPREAD), db=1)
-    async with db.pubsub() as hearing:
-        await hearing.subscribe("news")
-        await hearing.get_message(timeout=60)
-        key = tag_of(1, partition_of(b"news")) + NOTIFICATION
-        record = msgspec.Raw(encode([b"old", [(b"news", b"x")], []]))
-        await gateways.servers[0].gateway.stores[0].commit([Put(key, record)])
-        assert await next_texts(hearing, 1) == [b"x"]
 
 
 async def test_a_transaction_whose_messages_are_lost_does_not_succeed(gateways, monkeypatch):

@@ -38,13 +38,12 @@ async def test_a_token_beside_the_administrators_key_has_only_its_own_rights(cer
             assert await db.get("shop:cart") is None
             with pytest.raises(AuthError):
                 await db.get("salary")
-        for certificate in (ADMIN_NAME, NODE_NAME):  # clients up to 0.12 show both
+        for certificate in (ADMIN_NAME, NODE_NAME):
             assert guard.admit(token, certificate, "test").name == "shop"
             assert isinstance(guard.admit(TOKEN, certificate, "test"), Refusal)
 
 
 def test_a_client_with_a_token_shows_no_certificate(certs, tmp_path):
-    """Nodes up to 0.12 would ignore the token."""
     create_node_certificate(certs, tmp_path, ["localhost"])
 
     def shows_certificate(credentials):

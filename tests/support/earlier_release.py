@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import re
-import runpy
 import subprocess
 import tarfile
 from pathlib import Path
@@ -27,22 +26,20 @@ RELEASES: Final = (
     "3f0336a3",
     "f0518cf4",
     "63917b32",
+    "82d5a1f1",
 )
 """The commits that were released, the oldest first."""
 
 LAST_RELEASE: Final = RELEASES[-1]
 
+RELEASE_0_12: Final = "63917b32"
+"""The last one that does not name itself in a handshake, and that writes backups of format 1."""
+
 RELEASE_0_11: Final = "f0518cf4"
 """The first one with flow control, and with files for nginx and HAProxy."""
 
-RELEASE_0_10: Final = "3f0336a3"
-"""The last one whose `Hello` shows that it is too old."""
-
 RELEASE_0_7: Final = "4e488a91"
 """The first one with sorted scans of any prefix, and with backups in buckets."""
-
-RELEASE_0_5: Final = "f03d7477"
-"""The last one whose `Welcome` shows that it is too old."""
 
 
 def unpack(release: str, directory: Path, *paths: str) -> Path:
@@ -76,20 +73,6 @@ def source_of(release: str, directory: Path) -> Path:
     metadata.parent.mkdir()
     metadata.write_text(f"Name: ringkv\nVersion: {number}+g{release}\n")
     return directory
-
-
-def installed_source_of(release: str, directory: Path) -> Path:
-    """Unpack a release for a benchmark, and compile its C extension if it has one (up to 0.12).
-
-    Raises:
-        SetupError: The history lacks it.
-    """
-    source = source_of(release, directory)
-    if (source / "cluster" / "replication" / "gets.c").exists():
-        hook = "scripts/build_gets.py"
-        file = unpack(release, directory / "hook", hook) / hook
-        runpy.run_path(str(file))["compile_gets"](source)
-    return source
 
 
 def number_of(source: Path) -> str:

@@ -3,7 +3,6 @@
 import subprocess
 
 import pytest
-from msgspec.structs import replace
 
 import kvstore
 from kvstore.wire.protocol import PROTOCOL_VERSION, Hello, Release, Welcome
@@ -19,16 +18,16 @@ ADVICE = ". To skip a release, stop all nodes, and start the new one on their da
 
 
 def hello(release, role="node"):
-    return Hello(PROTOCOL_VERSION, role, "", "", 1, "n1", backs_off=False, release=release)
+    return Hello(PROTOCOL_VERSION, role, "", "", 1, "n1", release=release)
 
 
 def welcome(release):
-    return Welcome(PROTOCOL_VERSION, "", "", 2, "n2", knows_transactions=True, release=release)
+    return Welcome(PROTOCOL_VERSION, "", "", 2, "n2", release=release)
 
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [(None, RELEASE_0_13), (RELEASE_0_13, RELEASE_0_14), (RELEASE_0_14, RELEASE_1_0)],
+    [(RELEASE_0_13, RELEASE_0_14), (RELEASE_0_14, RELEASE_1_0)],
 )
 def test_consecutive_releases_work_together(old, new):
     assert release_conflict(hello(old), welcome(new)) == ""
@@ -57,10 +56,10 @@ def test_consecutive_releases_work_together(old, new):
             f"0.13: upgrade node 'n2'{ADVICE}",
         ),
         (
-            replace(hello(None), backs_off=None),
-            welcome(RELEASE_0_13),
-            "node 'n1' runs release 0.10 or earlier, but node 'n2' runs 0.13 and needs at least "
-            f"0.12: upgrade node 'n1'{ADVICE}",
+            hello(None),
+            welcome(RELEASE_0_14),
+            "node 'n1' runs release 0.12 or earlier, but node 'n2' runs 0.14 and needs at least "
+            f"0.13: upgrade node 'n1'{ADVICE}",
         ),
     ],
 )

@@ -1,9 +1,4 @@
-"""The number of copies that the operator has chosen: a record of the system slot (rule 17).
-
-A node of release 0.12 keeps and copies this record like any other. As the primary of the system
-slot, it refuses to read or write it. A choice that is made meanwhile takes effect, but is not
-recorded.
-"""
+"""The number of copies that the operator has chosen: a record of the system slot (rule 17)."""
 
 from __future__ import annotations
 
@@ -15,11 +10,10 @@ import msgspec
 
 from kvstore.client.system_slot import SystemSlot
 from kvstore.cluster.limits import REPLICAS_DEFAULT
-from kvstore.cluster.operations import Code, Conflict, Failed, Found, Get, Put, Stale
+from kvstore.cluster.operations import Conflict, Failed, Found, Get, Put, Stale
 from kvstore.cluster.records import VERSION_BYTES, decode_record, record_version
 from kvstore.cluster.topology.copies import founders_choice
 from kvstore.cluster.topology.system_slot import COPIES_KEY
-from kvstore.common.log import get_logger
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.recovery import stored_founding
 
@@ -30,8 +24,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.topology.document import Topology
     from kvstore.node.dependencies import Dependencies
     from kvstore.wire.protocol import Request, Response
-
-log = get_logger(__name__)
 
 TIMEOUT_MS: Final = 5_000
 RETRY_S: Final = 10.0
@@ -68,13 +60,13 @@ class CopiesRecord:
         return _copies_in(found) if isinstance(found, Found) else self._founders_choice()
 
     async def read(self, timeout_ms: int) -> int | None:
-        """Return the recorded choice, or None if there is none or the primary runs 0.12.
+        """Return the recorded choice, or None if there is none.
 
         Raises:
             Unavailable: the primary of the system slot cannot be reached.
         """
         result = await self._slot().call(Get(COPIES_KEY), b"", timeout_ms)
-        if isinstance(result, Failed) and result.code is not Code.BAD_REQUEST:
+        if isinstance(result, Failed):
             raise Unavailable(f"the chosen number of copies cannot be read: {result.detail}")
         return _copies_in(result) if isinstance(result, Found) else None
 
@@ -84,19 +76,12 @@ class CopiesRecord:
         Raises:
             OutcomeUnknown: it may not be recorded.
         """
-        failed = await self._put(copies, timeout_ms, replace=True)
-        if failed is None:
-            return
-        if failed.code is not Code.BAD_REQUEST:
+        if failed := await self._put(copies, timeout_ms, replace=True):
             raise OutcomeUnknown(
                 f"the number of copies is set, but may not be recorded as your choice: "
                 f"{failed.detail}. Repeat the command",
                 "",
             )
-        log.warning(
-            "the number of copies is set, but not recorded as a choice while a node runs 0.12",
-            fix=f"after the upgrade, repeat kvstore rebalance --copies {copies}",
-        )
 
     async def record_founders_choice(self) -> None:
         """Record a choice that only the founders know, so that it outlasts them."""

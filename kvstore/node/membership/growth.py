@@ -48,9 +48,9 @@ class _Report(msgspec.Struct, frozen=True):
     """The fields of `status.node_report.NodeReport` that matter here."""
 
     figures: _Figures
-    room_bytes: int | None = None
-    disk: int = 0
-    copies_wanted: int = REPLICAS_DEFAULT
+    room_bytes: int
+    disk: int
+    copies_wanted: int
 
 
 class Growth:
@@ -104,10 +104,10 @@ class Growth:
                 report.disk, report.figures.slots_held, report.figures.disk_bytes, report.room_bytes
             )
             for node, report in zip(joined.nodes, reports, strict=True)
-            if report is not None and report.room_bytes is not None
+            if report is not None
         }
         if unknown := [node.name for node in joined.nodes if node.id not in uses]:
-            _warn("some nodes do not respond, or run release 0.12", unknown)
+            _warn("some nodes do not respond", unknown)
             return joined
         # The founders may not have recorded their choice yet.
         wanted = chosen or min(report.copies_wanted for report in reports if report is not None)

@@ -295,7 +295,6 @@ class SnapshotCoordinator:
                 found.uses_transactions and bool(found.missing or found.unconfirmed)
             ),
             state_ids=dict(found.state_ids),
-            has_logs=all(isinstance(one, Kept) and one.has_logs for one in kept.values()),
             is_confirmed=not found.unconfirmed,
         )
 

@@ -6,8 +6,6 @@ import asyncio
 from math import ceil
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec.structs import replace
-
 from kvstore.cluster.records import pack_version
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.store import STEP_WAIT_US
@@ -338,7 +336,7 @@ class SnapshotParticipant:
         positions = {slot: position for slot, (position, _) in self._states.items()}
         # Writes have just resumed, but their entries lie behind these positions.
         state.logs = KeptLogs(self._engine.cursor(Table.LOG), state.prefixes, positions)
-        return replace(report, has_logs=True)
+        return report
 
     def _renew(self, snapshot: int) -> None:
         self._content_until = self._loop.time() + SNAPSHOT_TTL_S

@@ -198,7 +198,7 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
     moves: MovesReport = msgspec.field(default_factory=MovesReport)
     nodes: list[NodeRow] = []
     unix_ms: int = 0
-    """When the report was made, by the cluster's time; 0 from nodes of 0.12."""
+    """When the report was made, by the cluster's time; 0 while the node is starting."""
     backup_ms: int = 0
     """When the newest complete backup was taken, in Unix milliseconds; 0: none is known."""
     backup_begun_ms: int = 0

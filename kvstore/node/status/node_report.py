@@ -54,8 +54,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     placed_epoch: int | None = None
     """The epoch for which the node has counted all its moves; 0 while it is still counting, and
     None if it is not in a cluster."""
-    room_bytes: int | None = None
-    """The free space of the node's disk above its reserve; None from release 0.12."""
+    room_bytes: int = 0
+    """The free space of the node's disk above its reserve."""
     disk: int = 0
     """Equal for nodes that share a file system; 0 if unknown."""
     copies_wanted: int = REPLICAS_DEFAULT

@@ -8,7 +8,6 @@ from kvstore.redis.errors import RedisError
 from kvstore.redis.protocol.patterns import matcher
 from kvstore.redis.protocol.replies import Push
 from kvstore.redis.session_table import session_command, unknown
-from kvstore.redis.storage.store import unless_forbidden
 
 if TYPE_CHECKING:
     from kvstore.redis.execution.subscriptions import Subscriptions
@@ -31,10 +30,6 @@ def _subscriber(name: str, *, patterns: bool) -> None:
         for one in names:
             if patterns:
                 matcher(one)  # raises if it is too long
-            elif session.database.spread:
-                # Release 0.12 leaves the messages of a transaction in the partition of its keys.
-                with unless_forbidden():
-                    await session.database.partition([one]).listen()
             subscribers[one][session.receive] = None
             own[one] = None
             count = len(session.channels) + len(session.patterns)

@@ -29,7 +29,7 @@ from tests.bench.overload.cases import CPU_SHARE, PARTS, Case
 from tests.bench.overload.mixtures import clearly_worse
 from tests.bench.overload.report import THIS, Results, publish_all, row, table_of
 from tests.bench.overload.runs import run_case
-from tests.support.earlier_release import LAST_RELEASE, installed_source_of, number_of
+from tests.support.earlier_release import LAST_RELEASE, number_of, source_of
 from tests.support.paths import ROOT
 
 THIS_SOURCE: Final = {THIS: ROOT}
@@ -117,7 +117,7 @@ def _check_machine(cases: list[Case]) -> None:
 
 @cache
 def _source(release: str, directory: Path) -> dict[str, Path]:
-    source = installed_source_of(release, directory / release)
+    source = source_of(release, directory / release)
     return {number_of(source): source}
 
 

@@ -17,7 +17,7 @@ from tests.bench.speed.indexing import make_index_ready
 from tests.bench.speed.pages import PAGE_PHASES
 from tests.bench.speed.phases import PHASES, shuffled_keys
 from tests.bench.speed.side_by_side import Plan, ratio_cell, run_rounds, running_side
-from tests.support.earlier_release import LAST_RELEASE, installed_source_of, number_of
+from tests.support.earlier_release import LAST_RELEASE, number_of, source_of
 from tests.support.paths import ROOT
 
 WITH_INDEX: Final = ("scan-10", *PAGE_PHASES)
@@ -41,7 +41,7 @@ def main(release: str, names: tuple[str, ...], rounds: int, seconds: float, keys
     plan = Plan(shuffled_keys(keys), rounds, seconds)
     lines = []
     with measuring() as directory:
-        source = installed_source_of(release, directory / "source")
+        source = source_of(release, directory / "source")
         number = number_of(source)
         with (
             running_side(source, directory / "old", plan) as old,

@@ -22,7 +22,7 @@ def all_pages(db, prefix, separator, limit):
 
 
 def ignore_separators(patch):
-    """Let nodes answer as those of 0.12 do."""
+    """Let nodes return all keys of a group, which `Scan.separator` allows."""
     read = reads.read_merged
     patch.setattr(
         reads, "read_merged", lambda groups, op, ctx: read(groups, replace(op, separator=b""), ctx)

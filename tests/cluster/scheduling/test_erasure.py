@@ -33,15 +33,14 @@ def c():
     return c
 
 
-def start(c, at, capable=MEMBERS):
+def start(c, at):
     erasure = c.nodes[at].table.key_logs.erasure
-    erasure.capable.update(capable)
     erasure.start()
     return erasure
 
 
-def erase(c, at, capable=MEMBERS):
-    erasure = start(c, at, capable)
+def erase(c, at):
+    erasure = start(c, at)
     while erasure.is_running:
         c.pass_time(RESEND_MS // 2)
         c.settle()
@@ -106,13 +105,6 @@ def test_r20_the_age_of_a_delete():
     assert is_old([0], 0), "release 0.12 stored no time"
     assert is_old(None, 0), "release 0.4 did not mark deletes"
     assert not is_old([], 0)
-
-
-def test_r20_nothing_is_erased_while_a_member_may_run_release_0_12(c):
-    before = c.position(1)
-    erasure = erase(c, 2, capable=[1])
-    assert (erasure.failed_slots, erasure.blocked_by) == (1, {3})
-    assert c.position(1) == before
 
 
 def test_r20_a_lost_request_is_repeated_at_the_next_primary(c):

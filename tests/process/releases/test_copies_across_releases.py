@@ -36,7 +36,6 @@ def test_an_upgrade_moves_nothing_and_the_choice_survives_a_downgrade(tmp_path):
         for _ in range(2):
             cluster.add_node(on_own_machine)
         cluster.wait_ready(WAIT_S)
-        confirm()  # the last release does not record it
         with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
             db.put_many(dict.fromkeys("abcdefgh", 1))
         epoch = report()["epoch"]
@@ -49,9 +48,6 @@ def test_an_upgrade_moves_nothing_and_the_choice_survives_a_downgrade(tmp_path):
 
         for node in reversed(cluster.nodes):
             restart(cluster, node, old)
-            confirm()
-        for node in cluster.nodes:
-            restart(cluster, node, [])
         assert not has_problem()
         assert (report()["replicas"], report()["epoch"]) == (1, epoch)
         with kvstore.connect(cluster.url, timeout=WAIT_S) as db:

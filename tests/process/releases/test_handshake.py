@@ -8,7 +8,7 @@ import pytest
 import kvstore
 from kvstore.errors import Unavailable
 from tests.support.cluster_processes import make_cluster
-from tests.support.earlier_release import LAST_RELEASE, RELEASE_0_5, RELEASE_0_10, running_from
+from tests.support.earlier_release import LAST_RELEASE, RELEASE_0_12, running_from
 from tests.support.local_clusters import running
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S, wait_for
@@ -62,9 +62,9 @@ def test_nodes_and_clients_work_with_those_of_the_last_release(founder_is_old, t
 
 
 def test_a_client_that_is_too_old_is_refused(tmp_path):
-    conflict = "the client runs release 0.10 or earlier, but node 'n1' runs"
+    conflict = "the client runs release 0.12 or earlier, but node 'n1' runs"
     with running(cluster_of([], tmp_path)) as cluster:
-        error = run_clients(prefix_for(RELEASE_0_10, tmp_path), cluster.url).stderr
+        error = run_clients(prefix_for(RELEASE_0_12, tmp_path), cluster.url).stderr
         assert conflict in error
         assert "upgrade the client" in error
         wait_for_log(cluster.nodes[0], conflict)
@@ -72,9 +72,8 @@ def test_a_client_that_is_too_old_is_refused(tmp_path):
             assert db.get("count") is None
 
 
-@pytest.mark.parametrize("release", [RELEASE_0_5, RELEASE_0_10])
-def test_a_cluster_that_is_too_old_is_refused(release, tmp_path):
-    with running(cluster_of(prefix_for(release, tmp_path), tmp_path, nodes=2)) as cluster:
+def test_a_cluster_that_is_too_old_is_refused(tmp_path):
+    with running(cluster_of(prefix_for(RELEASE_0_12, tmp_path), tmp_path, nodes=2)) as cluster:
         old, upgraded = cluster.nodes
         with pytest.raises(Unavailable, match=r"runs release .* or earlier.*: upgrade .* data$"):
             kvstore.connect(cluster.url, timeout=WAIT_S).put("key", 1)

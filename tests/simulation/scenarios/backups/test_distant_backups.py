@@ -20,7 +20,7 @@ from tests.simulation.workloads.backups import read_snapshot
 
 pytestmark = pytest.mark.long
 
-TAKE = TakeSnapshot(partial=True, knows_transactions=True)
+TAKE = TakeSnapshot(partial=True)
 
 
 @pytest.fixture
