@@ -112,8 +112,7 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
         owners: The encoded table of the nodes that own each slot; see `topology.owners`.
         primary_zone: If a slot has a replica in this zone, its preferred primary is in this zone.
             If empty, the primaries are spread over all nodes.
-        transactions: Whether transactions across slots are enabled. It is set before the first such
-            transaction, and is never cleared (rule 31 of `protocol.md`).
+        transactions: Unused. Releases up to 0.13 set it before their first transaction.
     """
 
     cluster_id: str

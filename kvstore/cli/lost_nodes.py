@@ -270,7 +270,7 @@ def _describe(loss: Loss, survivors: Survivors) -> list[str]:
     if kept[None]:
         whose = "ITS" if len(kept[None]) == 1 else "THEIR"
         lines.append(f"No copy is left of {listed(kept[None])}. ALL {whose} KEYS ARE LOST.")
-    if loss.rescues and survivors.routes.uses_transactions:
+    if loss.rescues:
         lines.append(MAY_SPLIT_TRANSACTIONS)
     if loss.rescues and survivors.lost:
         lines.append(

@@ -283,13 +283,7 @@ class EmbeddedNode:
             raise
         entry = ClusterEntry(cluster_name, slot_count, is_name_given=False)
         startup = Startup(
-            member,
-            entry,
-            store.engine,
-            store.commit,
-            lambda _: None,
-            offload=offload,
-            directory=self._directory,
+            member, entry, store.engine, store.commit, lambda _: None, offload=offload
         )
         node = None
         try:

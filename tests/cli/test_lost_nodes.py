@@ -24,7 +24,7 @@ from kvstore.cluster.replication.held_copies import Rescue
     ids=["only damaged copies", "named", "already replaced"],
 )
 def test_only_disks_that_are_given_up_are_mentioned(lost, named, said):
-    routes = SimpleNamespace(slot_count=16, uses_transactions=False)
+    routes = SimpleNamespace(slot_count=16)
     survivors = SimpleNamespace(routes=routes, nodes=[], lost=named)
     rescue = Rescue(slot=11, era=1, members=(1,), copy=None)
     lines = _describe(Loss(lost, [rescue], damaged=[]), survivors)

@@ -60,7 +60,7 @@ class Copy(NamedTuple):
     damaged: bool = False
     holds_state: bool = True
     hidden: Mapping[bytes, bytes] = {}
-    """Intents and decisions. With any of these, the node uses transactions."""
+    """Intents and decisions. With any of these, the store is marked (R31)."""
 
 
 def make_disk(path: Path, member: int, slots: Mapping[int, Copy], *, cluster: str = "c") -> str:
@@ -145,7 +145,7 @@ def test_each_slot_is_read_from_its_newest_copy(tmp_path: Path) -> None:
     for order in (disks, disks[::-1]):
         saved = save(*order)
         assert saved.values == {"a": "new", "b": "new", "c": "whole", "d": 4}
-        assert saved.status == 0
+        assert saved.status == 2
         assert saved.stderr.startswith("kvstore: 2 slots may lack the last"), "those with one copy"
     assert [traces(disk) for disk in disks] == before, "nothing was changed"
 
@@ -175,7 +175,7 @@ def test_missing_slots_and_missing_writes_are_reported(tmp_path: Path) -> None:
     )
     assert save(one, two) == ({"a": 1}, "", 0)
     alone = save(one)
-    assert (alone.values, alone.status) == ({"a": 1}, 0)
+    assert (alone.values, alone.status) == ({"a": 1}, 2)
     assert f"{SLOT_COUNT} slots may lack the last acknowledged writes" in alone.stderr
     part = save(three)
     assert (part.values, part.status) == ({"a": 1}, 2)

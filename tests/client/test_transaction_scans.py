@@ -10,7 +10,6 @@ import pytest
 
 import kvstore
 from kvstore import BadRequest, ValueTooLarge
-from kvstore.client.lowlevel import uses_transactions
 from kvstore.client.transactions import scans
 from kvstore.cluster.limits import KEY_BYTES_MAX
 
@@ -227,11 +226,10 @@ async def test_joined_tasks_notice_each_others_inserts(tmp_path):
 
 
 @pytest.mark.parametrize("shared", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_threads_never_overbook_and_the_data_format_stays(tmp_path, shared):
+def test_threads_never_overbook(tmp_path, shared):
     def book(name):
         db.transact(lambda tx: len(tx.scan("s:")) < 5 and tx.put(f"s:{name}", 0))
 
     with kvstore.open(tmp_path, shared=shared, timeout=60) as db, ThreadPoolExecutor(8) as pool:
         list(pool.map(book, range(16)))
         assert db.count() == 5
-        assert not uses_transactions(db)

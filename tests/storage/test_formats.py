@@ -58,7 +58,7 @@ def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
             assert text.expires_at is not None
             db.put("new", LARGE)
             assert db.delete("new")
-    assert json.loads((directory / "IDENTITY").read_text())["format"] == 5
+    assert json.loads((directory / "IDENTITY").read_text())["format"] == 6
     assert len(LARGE) > PART_BYTES
 
 

@@ -74,7 +74,6 @@ class Site:
         self._running = self.startup = Startup(
             *(self.member, entry, store.engine, store.commit, lambda _: None),
             security=self.security,
-            directory=self._disk,
         )
         await self.startup.port.bind(HOST, self.port, "--port")
         await self.startup.port.serve()

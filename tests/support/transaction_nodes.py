@@ -1,11 +1,10 @@
 """Batches across slots for the real nodes of `cluster_harness`, without a client."""
 
-import asyncio
 from itertools import count
 
 import msgspec
 
-from kvstore.cluster.operations import ENABLING, Atomic, Failed, Found, Get, Put
+from kvstore.cluster.operations import Atomic, Found, Get, Put
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record
 from kvstore.security.access import EVERYTHING
@@ -27,13 +26,10 @@ def batch(keys, value):
 
 
 async def call(node, op, timeout_ms=30_000, access=EVERYTHING):
-    """Return the result of one operation, as soon as the cluster has tried to enable it."""
-    while True:
-        request = Request(1, 0x7E57, next(_numbers), False, timeout_ms, 0, [op], [])
-        (result,) = (await node.submit(request, access)).results
-        if not (type(result) is Failed and result.reason == ENABLING and "prepar" in result.detail):
-            return result
-        await asyncio.sleep(0.01)
+    """Return the result of one operation."""
+    request = Request(1, 0x7E57, next(_numbers), False, timeout_ms, 0, [op], [])
+    (result,) = (await node.submit(request, access)).results
+    return result
 
 
 async def values(node, keys):

@@ -43,7 +43,7 @@ class Disk(NamedTuple):
     member: NodeId = 0
     slots: Sequence[tuple[int, SlotRow, int]] = ()
     """The slots on this disk, as returned by `kvstore.node.recovery.stored_slots`."""
-    uses_transactions: bool = False
+    has_transaction_records: bool = False
 
 
 class Copy(NamedTuple):
@@ -171,7 +171,7 @@ def _with_metadata(disk: Disk) -> Disk:
         member=int.from_bytes(engine.get(Table.META, keyspace.MEMBER_ID) or b"", "big"),
         topology=stored_topology(engine),
         slots=slots,
-        uses_transactions=keyspace.uses_transactions(engine),
+        has_transaction_records=keyspace.has_transaction_records(engine),
     )
 
 

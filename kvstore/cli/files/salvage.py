@@ -73,8 +73,7 @@ class StoppedNodes:
             self._intents = CommittedIntents()
             self._inexact: set[int] = set()
             """Slots that were partly unreadable, or were partly read from an older copy."""
-            self._uses_transactions = any(disk.uses_transactions for disk in disks)
-            if self._uses_transactions:
+            if any(disk.has_transaction_records for disk in disks):
                 for slot in range(len(self._copies)):
                     self._read_transactions(slot)
             self._opened = opened.pop_all()
@@ -279,7 +278,7 @@ class StoppedNodes:
                 "store was rebuilt; dump each disk separately to recover them from another copy",
                 err=True,
             )
-        may_split = self._uses_transactions and self._report_split_transactions()
+        may_split = self._report_split_transactions()
         return bool(missing or incomplete) or may_split
 
     def _slots_are(self, count: int) -> str:

@@ -40,10 +40,8 @@ class ExpectedKeys:
         """Record the keys of a run that has failed."""
         if has_writes:  # its commit needs the newest records, so reading early would only harm
             self._is_read_only = False
-        elif _spans_slots(self._core, keys) or not _spans_slots(self._core, {*self._keys, *keys}):
+        else:
             self._keys.update(keys)
-        else:  # R31: runs that each stay in one slot must not enable transactions across slots
-            self._keys = set(keys)
 
     def prefetch(self) -> Prefetch | None:
         """Return the prefetch for the next run, or None if the function writes."""
@@ -76,10 +74,8 @@ class Prefetch:
         keys = sorted(self._expected.union(first_keys))
         if len(keys) > TRANSACTION_KEYS_MAX:
             return None
-        if _spans_slots(core, self._expected):
+        if len(set(slots_of(keys, core.table.slot_count))) > 1:
             return (yield from read_paused(core, deadline, keys))
-        if _spans_slots(core, keys):
-            return None
         until = (core.now() + deadline) / 2
         if records := (yield from read_paused(core, until, keys)):
             return records
@@ -88,7 +84,3 @@ class Prefetch:
                 if records := (yield from read_validated(core, until, keys)):
                     return records
         return None
-
-
-def _spans_slots(core: ClientCore, keys: Collection[bytes]) -> bool:
-    return len(set(slots_of(keys, core.table.slot_count))) > 1

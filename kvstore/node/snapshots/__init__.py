@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.cluster.topology.document import Topology
     from kvstore.node.dependencies import Dependencies
-    from kvstore.node.membership.transaction_support import TransactionSupport
     from kvstore.node.routing.router import Router
 
 
@@ -75,13 +74,10 @@ class Snapshots:
         router: Router,
         wake: Callable[[], None],
         topology: Callable[[], Topology],
-        support: TransactionSupport,
     ) -> None:
         self.times = BackupTimes(deps)
-        self.participant = SnapshotParticipant(deps, table, router, wake, support, self.times)
-        self.coordinator = SnapshotCoordinator(
-            deps, table, topology, support, self.times, self.participant
-        )
+        self.participant = SnapshotParticipant(deps, table, router, wake, self.times)
+        self.coordinator = SnapshotCoordinator(deps, table, topology, self.times, self.participant)
 
     async def answer(self, query: SnapshotQuery) -> SnapshotReply:
         """Handle a snapshot request from a backup client or from the coordinating node."""

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.topology.document import Topology
     from kvstore.node.backup_times import BackupTimes
     from kvstore.node.dependencies import Dependencies
-    from kvstore.node.membership.transaction_support import TransactionSupport
 
 HOLD_ROUND_TRIPS: Final = 4
 """The limit of a hold in round trips, so that an answer may take twice as long as measured."""
@@ -78,7 +77,6 @@ class _MergedReports(NamedTuple):
     """The slots whose primary no quorum confirms."""
     unfinished: set[int]
     """The slots that may lack their writes of a transaction which another slot has decided."""
-    uses_transactions: bool
     state_ids: Mapping[int, int] = {}
     """The state id that each slot's primary has reported, if any."""
 
@@ -87,22 +85,16 @@ class _MergedReports(NamedTuple):
         """The slots that the snapshot lacks, because their current primary did not report."""
         return {slot for slot, nodes in enumerate(self.holders) if not nodes}
 
-    def needs_drain(self, *, has_drained: bool) -> bool:
-        """Return whether to wait for cross-slot transactions to finish, and retake this snapshot.
+    @property
+    def needs_drain(self) -> bool:
+        """Whether to wait again for cross-slot transactions to finish, and retake this snapshot.
 
         That wait is called a drain. Without it, the snapshot might contain only some of a
         transaction's writes (rule 30 of `protocol.md`).
-
-        Args:
-            has_drained: Whether this snapshot was already taken after a drain. If so, and some slot
-                has no primary confirmed by a quorum, the result is False: that slot could block a
-                transaction forever.
         """
-        # A transaction can be stuck if one of its slots is missing from the snapshot, or has a
-        # primary that no quorum has confirmed. The nodes do not report which slot coordinates a
-        # transaction, so any such slot could be blocking it. In that case, drain only once.
-        doubtful = self.missing | self.unconfirmed
-        return bool(self.unfinished - doubtful) and not (doubtful and has_drained)
+        # A missing slot, or a primary that no quorum has confirmed, could block a transaction for
+        # ever. The nodes do not report which slot coordinates a transaction, so any such slot may.
+        return bool(self.unfinished) and not (self.missing or self.unconfirmed)
 
 
 class _Attempt(NamedTuple):
@@ -129,7 +121,6 @@ class SnapshotCoordinator:
         deps: The node's shared services, such as its clock.
         table: The replication core: the state machine of this node's slots.
         topology: Returns the newest topology.
-        support: Knows whether this node uses transactions across slots.
         times: Records when backups were taken.
         participant: This node's own part.
     """
@@ -139,13 +130,11 @@ class SnapshotCoordinator:
         deps: Dependencies,
         table: SlotTable,
         topology: Callable[[], Topology],
-        support: TransactionSupport,
         times: BackupTimes,
         participant: SnapshotParticipant,
     ) -> None:
         self._table = table
         self._topology = topology
-        self._support = support
         self._times = times
         self._participant = participant
         self._unix_ms = deps.clock.unix_ms
@@ -170,12 +159,11 @@ class SnapshotCoordinator:
         """Coordinate a consistent snapshot on all nodes, retrying until `COORDINATE_TIMEOUT_S`."""
         until = self._loop.time() + COORDINATE_TIMEOUT_S
         why = "there is no cluster yet"
-        drains = self._support.is_used
         while self._loop.time() < until:
             topology = self._topology()
             round_trips_ms = await self._measure([node.address for node in topology.nodes])
             begun = self._loop.time()
-            snapshot, kept, found = await self._attempt_nearby_first(round_trips_ms, drains=drains)
+            snapshot, kept, found = await self._attempt_nearby_first(round_trips_ms)
             attempt_s = self._loop.time() - begun
             if isinstance(found, str):
                 why = found
@@ -184,9 +172,8 @@ class SnapshotCoordinator:
                 total = counted(topology.slot_count, "slot")
                 verb = "has" if missing == 1 else "have"
                 why = f"{missing:,} of {total} {verb} no leader that answers"
-            elif found.needs_drain(has_drained=drains):
+            elif found.needs_drain:
                 why = f"transactions are not finished in {counted(len(found.unfinished), 'slot')}"
-                drains = True
             elif found.unconfirmed and not found.missing and (why := self._refusal(found, take)):
                 await self._ask([*round_trips_ms], EndSnapshot(snapshot), REQUEST_TIMEOUT_S)
                 return NoSnapshot(why)
@@ -206,9 +193,7 @@ class SnapshotCoordinator:
         """
         topology = self._topology()
         round_trips_ms = await self._measure([node.address for node in topology.nodes])
-        snapshot, kept, found = await self._attempt_nearby_first(
-            round_trips_ms, drains=self._support.is_used, with_logs=True
-        )
+        snapshot, kept, found = await self._attempt_nearby_first(round_trips_ms, with_logs=True)
         if isinstance(found, str):
             why = found
         elif doubtful := found.missing | found.unconfirmed:
@@ -240,31 +225,30 @@ class SnapshotCoordinator:
         return {address: ms for address, ms in zip(addresses, measured, strict=True) if ms < inf}
 
     async def _attempt_nearby_first(
-        self, round_trips_ms: Mapping[str, float], *, drains: bool, with_logs: bool = False
+        self, round_trips_ms: Mapping[str, float], *, with_logs: bool = False
     ) -> _Attempt:
         """Try a snapshot of the nearby nodes, and include the distant ones only if necessary."""
         nearby = [address for address, ms in round_trips_ms.items() if ms <= HOLD_MS / 2]
         usable = {address: ms for address, ms in round_trips_ms.items() if ms <= HOLD_MS_MAX / 2}
         limit_ms = hold_limit_ms(HOLD_ROUND_TRIPS * max(usable.values(), default=0))
-        short = await self._attempt(nearby, HOLD_MS, drains=drains, with_logs=with_logs)
+        short = await self._attempt(nearby, HOLD_MS, with_logs=with_logs)
         if limit_ms == HOLD_MS or not short.needs_more_nodes:
             return short
         late = [address for address in nearby if address not in short.kept]
         await self._ask(late, EndSnapshot(short.snapshot), REQUEST_TIMEOUT_S)  # ends their holds
-        long = await self._attempt([*usable], limit_ms, drains=drains, with_logs=with_logs)
+        long = await self._attempt([*usable], limit_ms, with_logs=with_logs)
         # If the second attempt has failed, the first may still give a partial snapshot.
         chosen, unused = (short, long) if isinstance(long.found, str) else (long, short)
         await self._ask([*usable], EndSnapshot(unused.snapshot), REQUEST_TIMEOUT_S)
         return chosen
 
     async def _attempt(
-        self, addresses: Sequence[str], limit_ms: int, *, drains: bool, with_logs: bool
+        self, addresses: Sequence[str], limit_ms: int, *, with_logs: bool
     ) -> _Attempt:
         """Let these nodes hold their writes once, and keep a snapshot. The caller must end it."""
         snapshot = self._rng.getrandbits(63)
-        if drains:
-            drain_s = 2 * DRAIN_WAIT_S + self._table.transactions.allowance_ms() / 1_000
-            await self._ask(addresses, DrainTransactions(snapshot), drain_s)
+        drain_s = 2 * DRAIN_WAIT_S + self._table.transactions.allowance_ms() / 1_000
+        await self._ask(addresses, DrainTransactions(snapshot), drain_s)
         hold = HoldWrites(snapshot, limit_ms=limit_ms)
         held = await self._ask(addresses, hold, limit_ms / 2_000)
         kept = await self._ask([*held], KeepSnapshot(snapshot, with_logs), REQUEST_TIMEOUT_S)
@@ -291,9 +275,7 @@ class SnapshotCoordinator:
             positions=found.positions,
             holders=found.holders,
             held_ms=max(one.held_ms for one in kept.values() if isinstance(one, Kept)),
-            may_split_transactions=(
-                found.uses_transactions and bool(found.missing or found.unconfirmed)
-            ),
+            may_split_transactions=bool(found.missing or found.unconfirmed),
             state_ids=dict(found.state_ids),
             is_confirmed=not found.unconfirmed,
         )
@@ -311,14 +293,14 @@ class SnapshotCoordinator:
         cause = f"too few nodes answer to confirm the {leaders} of {counted(slots, 'slot')}"
         # A stale slot may lack its part of a cross-slot transaction. The backup client must accept
         # partial backups.
-        if found.uses_transactions and not take.partial:  # R30
+        if not take.partial:  # R30
             return f"{cause}, so the backup could hold a part of a transaction"
         if not self._refuses_unconfirmed():
             return ""
         return (
             f"{cause}. If that lasts for {UNCONFIRMED_S:g} s, their copies are used anyway, and"
-            " the backup lacks any writes that the other nodes have accepted since"
-            + (". It may then hold a part of a transaction" if found.uses_transactions else "")
+            " the backup lacks any writes that the other nodes have accepted since. It may then"
+            " hold a part of a transaction"
         )
 
     def _refuses_unconfirmed(self) -> bool:
@@ -379,12 +361,10 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
     copies: list[dict[int, bytes]] = [{} for _ in range(slot_count)]
     primaries: dict[int, tuple[bytes, int, int]] = {}
     unfinished: set[int] = set()
-    uses_transactions = False
     for place, answer in enumerate(kept.values()):
         if isinstance(answer, NoSnapshot):
             return answer.why or "a node did not answer in time"
         unfinished.update(unpack(f">{len(answer.unfinished) // 2}H", answer.unfinished))
-        uses_transactions |= answer.uses_transactions
         slots = unpack(f">{len(answer.leads)}H", answer.slots)
         ends = range(VERSION_BYTES, len(answer.positions) + 1, VERSION_BYTES)
         # `leads` has one byte per slot: 0 if the node does not lead the slot, otherwise the number
@@ -412,6 +392,4 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
         ballot = position[:BALLOT_BYTES]
         if sum(other.startswith(ballot) for other in copies[slot].values()) < needed:
             unconfirmed.add(slot)
-    return _MergedReports(
-        b"".join(positions), holders, unconfirmed, unfinished, uses_transactions, state_ids
-    )
+    return _MergedReports(b"".join(positions), holders, unconfirmed, unfinished, state_ids)

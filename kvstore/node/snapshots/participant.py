@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.node.backup_times import BackupTimes
     from kvstore.node.dependencies import Dependencies
-    from kvstore.node.membership.transaction_support import TransactionSupport
     from kvstore.node.routing.router import Router
     from kvstore.storage.engine import Cursor
 
@@ -142,7 +141,6 @@ class SnapshotParticipant:
         table: The replication core: the state machine of this node's slots.
         router: Queues the writes that are paused while a snapshot is taken.
         wake: Schedules the replication core to process its new input.
-        support: Knows whether this node uses transactions across slots.
         times: Records when backups were taken.
     """
 
@@ -152,10 +150,8 @@ class SnapshotParticipant:
         table: SlotTable,
         router: Router,
         wake: Callable[[], None],
-        support: TransactionSupport,
         times: BackupTimes,
     ) -> None:
-        self._support = support
         self._table = table
         self._router = router
         self._store = deps.store
@@ -265,7 +261,7 @@ class SnapshotParticipant:
             return NoSnapshot("another backup is starting")
         transactions = self._table.transactions
         roles = [None if slot is None else slot.role for slot in self._table.slots]
-        if self._support.is_used:
+        if self._store.has_transaction_records:
             roles = [None if transactions.is_unreadable(n) else r for n, r in enumerate(roles)]
         end = self._loop.call_later(limit_ms / 1_000, self._resume_writes)
         self._hold = _Hold(snapshot, roles, self._loop.time(), end, transactions.unfinished())
@@ -323,7 +319,6 @@ class SnapshotParticipant:
             leads=bytes(leads),
             held_ms=held_ms,
             unfinished=pack_slots(sorted(hold.unfinished)),
-            uses_transactions=self._support.is_used,
             state_ids=[state_id for _, state_id in states.values()],
         )
 

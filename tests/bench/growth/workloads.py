@@ -170,7 +170,6 @@ async def store_keys(client: AsyncClient) -> None:
     """Store the keys that the workloads use, and do what only a cluster's first calls do."""
     await client.put_many(dict.fromkeys(KEYS, VALUE))
     await client.put_many(dict.fromkeys(ACCOUNTS, 0))
-    await Caller(client, Random(0), ACCOUNTS).transfer()  # enables transactions
     for start in range(0, PAGE_STARTS + PAGE_KEYS, PAGE_KEYS // 2):
         await _read_page(client, start)
 

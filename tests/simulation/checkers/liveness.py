@@ -127,7 +127,7 @@ class Liveness:
         busy = self._new_caller(300, balanced=self._world.plan.balanced)
         idle, new, watching = (self._new_caller(number) for number in (301, 302, 303))
         self._watch(watching, stop_chance=0.0)
-        self._use_all_slots(idle)  # R31: the first transaction of a cluster needs all nodes
+        self._use_all_slots(idle)  # it then has connections that the fault leaves idle
         yield from self._until(self._is_all_done)
 
         if plan.is_busy:

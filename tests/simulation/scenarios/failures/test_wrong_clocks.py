@@ -40,7 +40,7 @@ def jump_everywhere(cluster, error_ms):
 def cluster_with_keys(nodes=3):
     cluster = CalmCluster(slot_count=8, nodes=nodes)
     db = cluster.caller.client
-    cluster.call(db.batch(dict.fromkeys(BATCH, 0)))  # enables transactions
+    cluster.call(db.batch(dict.fromkeys(BATCH, 0)))
     cluster.call(db.put_many(dict.fromkeys(OLD, 0), ttl=TTL_S))
     return cluster, db
 
