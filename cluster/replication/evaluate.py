@@ -13,9 +13,9 @@ import msgpack
 
 from kvstore.cluster.large_values import is_hidden
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX
+from kvstore.cluster.old_forms import ADDABLE, incr_in
 from kvstore.cluster.operations import (
     ABSENT,
-    ADDABLE,
     KEEP_TTL_MS,
     PRESENT,
     Atomic,
@@ -33,7 +33,6 @@ from kvstore.cluster.operations import (
     Result,
     Touch,
     Write,
-    incr_in,
 )
 from kvstore.cluster.records import (
     MANIFEST_FORMAT,
@@ -110,7 +109,7 @@ def needs_time(op: Write | Check) -> bool:
 
 def _put(op: Put, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     existed = None
-    expires = 0
+    expires = op.expires_at_ms
     ttl_ms = op.ttl_ms
     if op.expect is not None or ttl_ms == KEEP_TTL_MS:
         if op.expect == ADDABLE and (incr := incr_in(op)):
@@ -129,7 +128,7 @@ def _put(op: Put, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     if ttl_ms > 0:
         expires = ctx.ttl_start_ms + ttl_ms
     elif ttl_ms < KEEP_TTL_MS:
-        expires = -ttl_ms
+        expires = op.absolute_expiry_ms
     kind = MANIFEST_FORMAT if type(op) is PutManifest else RECORD_FORMAT
     record = encode_record(version, op.value, op.content_type, expires, kind)
     return [(op.key, record)], Done(version, existed)
@@ -223,7 +222,10 @@ def _atomic(op: Atomic, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
                 return None, Conflict(conflict(old).current, write.key)
             changes += _delete_if_expired(write.key, old, prefix, ctx)
             continue
-        changed, result = evaluate(write, version, prefix, ctx)
+        if type(write) is Incr:
+            changed, result = _incr_if_addable(write, version, prefix, ctx)
+        else:
+            changed, result = evaluate(write, version, prefix, ctx)
         if isinstance(result, Conflict):
             return None, Conflict(result.current, write.key)
         if changed is None:

@@ -7,14 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cluster.operations import (
-    LOCKED,
-    PARTICIPANT,
-    TOO_MANY_TRANSACTIONS,
-    Code,
-    Failed,
-    first_key,
-)
+from kvstore.cluster.old_forms import LARGE_BATCH_TEXT, TOO_MANY_TRANSACTIONS
+from kvstore.cluster.operations import LOCKED, PARTICIPANT, Code, Failed, first_key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,8 +34,8 @@ DRAINING: Final = Failed(
 )
 
 BUSY: Final = Failed(Code.UNAVAILABLE, "waiting could cause a deadlock")
-BUSY_WITH_LARGE: Final = Failed(Code.UNAVAILABLE, "a large batch has priority", reason=LOCKED)
-"""No caller sees these two: the home compares with them, and opens another coordination (R24)."""
+BUSY_WITH_LARGE: Final = Failed(Code.UNAVAILABLE, LARGE_BATCH_TEXT, reason=LOCKED)
+"""No caller sees these two: the home opens another coordination (R24)."""
 
 # These are not `Code.OVERLOADED`, which clients retry only within a budget, and HTTP not at all.
 IN_BACKLOG: Final = Failed(Code.UNAVAILABLE, TOO_MANY_TRANSACTIONS, BACKLOG_RETRY_AFTER_MS, LOCKED)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.client.runs import REQUEST_BYTES_SOFT_MAX, operation_bytes
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX
-from kvstore.cluster.operations import Atomic, Check, transaction_bytes
+from kvstore.cluster.operations import Atomic, Check, Incr, transaction_bytes
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import VERSION_BYTES
 from kvstore.errors import BadRequest, ValueTooLarge
@@ -36,7 +36,7 @@ def atomic(writes: Iterable[Put | Delete], conditions: Mapping[bytes, bytes], wh
         BadRequest: the batch is too large even for one slot.
     """
     left = dict(conditions)
-    parts: list[Put | PutManifest | Delete | Check] = [
+    parts: list[Put | PutManifest | Delete | Incr | Check] = [
         replace(write, expect=left.pop(write.key)) if write.key in left else write
         for write in writes
     ]

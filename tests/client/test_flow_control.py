@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
 from kvstore.client.transport.flow_control import FlowControl
-from kvstore.cluster.operations import NODE_OVERLOADED, Absent, Code, Done, Failed, Get, Incr
+from kvstore.cluster.old_forms import NODE_OVERLOADED
+from kvstore.cluster.operations import Absent, Code, Done, Failed, Get, Incr
 from kvstore.wire.protocol import Request, Response
 from tests.client.test_busy_event_loop import compute
 from tests.support.client_bench import COMMITTED, NEWER

@@ -4,10 +4,8 @@ from contextvars import Context
 
 import pytest
 
-from kvstore.client.reasons import queue_wait_ms
 from kvstore.client.transport.permits import Permits, Priority, Ticket
 from kvstore.client.transport.queueing import IS_URGENT, urgently
-from kvstore.node.routing.admission import Admission
 
 URGENT, NORMAL = Priority.URGENT, Priority.NORMAL
 
@@ -59,12 +57,6 @@ def test_the_order_of_the_line(is_reduced, waiting, order):
         assert [ticket.number for ticket in permits.grant(now=10)] == [number]
         assert permits.used == 3
         permits.used = 0
-
-
-def test_the_client_reads_the_wait_in_the_refusal_of_a_queue():
-    admission = Admission(lambda: 0)
-    admission.wait_ms = 1_234
-    assert queue_wait_ms(admission._new_overload_error()) == 1_234
 
 
 @pytest.mark.parametrize("collector_is_urgent", [False, True])

@@ -9,7 +9,8 @@ import pytest
 
 from kvstore.client import flows, many
 from kvstore.client.exchange import Broken, TimedOut
-from kvstore.cluster.operations import NODE_OVERLOADED, Code, Deleted, Done, Failed
+from kvstore.cluster.old_forms import NODE_OVERLOADED
+from kvstore.cluster.operations import Code, Deleted, Done, Failed
 from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure
 from tests.simulation.planted import retries as planted_retries
 from tests.support.client_bench import NEWER, Bench

@@ -2,16 +2,8 @@
 
 import pytest
 
-from kvstore.cluster.operations import (
-    ABSENT,
-    PRESENT,
-    Atomic,
-    Check,
-    Conflict,
-    Delete,
-    Done,
-    range_conflict,
-)
+from kvstore.cluster.old_forms import range_conflict
+from kvstore.cluster.operations import ABSENT, PRESENT, Atomic, Check, Conflict, Delete, Done
 from kvstore.cluster.transactions import one_step
 from kvstore.cluster.transactions.coordinator import Coordinator
 from tests.cluster.test_rules_transactions import A, B, C, Slots, key_in, put

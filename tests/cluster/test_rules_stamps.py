@@ -5,9 +5,9 @@ from array import array
 import pytest
 from msgspec.structs import replace
 
+from kvstore.cluster.old_forms import UNKNOWN_STAMP, range_conflict, scan_within, with_ranges
 from kvstore.cluster.operations import (
     ABSENT,
-    UNKNOWN_STAMP,
     Atomic,
     Check,
     Delete,
@@ -15,9 +15,6 @@ from kvstore.cluster.operations import (
     Scan,
     Validation,
     is_stamp,
-    range_conflict,
-    scan_within,
-    with_ranges,
 )
 from kvstore.cluster.replication import groups, journal, validation
 from kvstore.cluster.replication.journal import Journal

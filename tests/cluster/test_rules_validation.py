@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.cluster.old_forms import range_conflict, with_ranges
 from kvstore.cluster.operations import (
     ABSENT,
     Atomic,
@@ -14,8 +15,6 @@ from kvstore.cluster.operations import (
     Scan,
     Validated,
     Validation,
-    range_conflict,
-    with_ranges,
 )
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import record_version

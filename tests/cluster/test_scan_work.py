@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.cluster.operations import Scan, scan_within
+from kvstore.cluster.old_forms import scan_within
+from kvstore.cluster.operations import Scan
 from kvstore.cluster.replication import scan
 from kvstore.node.routing.bulk_traffic import SLICE_BYTES
 from tests.support.core_harness import SLOT, Cluster

@@ -19,6 +19,7 @@ from kvstore.cluster.limits import (
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
+from kvstore.cluster.old_forms import incr_with_ttl, touch_if
 from kvstore.cluster.operations import (
     Atomic,
     Check,
@@ -32,8 +33,6 @@ from kvstore.cluster.operations import (
     Put,
     Scan,
     Touch,
-    incr_with_ttl,
-    touch_if,
 )
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.node.ports.checks import UNIX_MS_MAX

@@ -17,6 +17,7 @@ from kvstore.cluster.large_values import (
     upload_id,
     upload_key,
 )
+from kvstore.cluster.old_forms import scan_within
 from kvstore.cluster.operations import (
     ABSENT,
     Atomic,
@@ -32,7 +33,6 @@ from kvstore.cluster.operations import (
     Put,
     Scan,
     Touch,
-    scan_within,
 )
 from kvstore.errors import BadRequest
 from kvstore.security.access import EVERYTHING, Access, Gate, refusal, visible

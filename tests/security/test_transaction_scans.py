@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.operations import Atomic, Put, Scan, Validation, with_ranges
+from kvstore.cluster.old_forms import with_ranges
+from kvstore.cluster.operations import Atomic, Code, Put, Scan, Validation
 from kvstore.cluster.records import VERSION_BYTES
 from kvstore.cluster.replication.transaction_records import INTENTS
 from kvstore.node.ports.checks import check_operation
@@ -37,8 +38,12 @@ def test_absent_keys_need_read_access_to_these_keys_only():
 
 def test_a_write_cannot_take_the_place_of_the_mark():
     batch = committing(Validation(SINCE, prefix=b"a:1"))
-    for writes in ([], batch.writes[1:], [batch.writes[0], Put(b"other", b"\x01")]):
-        assert "mark" in check_operation(replace(batch, writes=writes), 8).detail
+    for writes in ([], batch.writes[1:], batch.writes[::-1]):
+        assert check_operation(replace(batch, writes=writes), 8).code is Code.BAD_REQUEST
+    smuggled = replace(batch, writes=[batch.writes[0], Put(b"other", b"\x01")])
+    only_first = Access("writer", read=(b"",), write=(batch.writes[0].key,))
+    assert refusal(only_first, batch) is None
+    assert refusal(only_first, smuggled).code is Code.FORBIDDEN
 
 
 @pytest.mark.parametrize(

@@ -309,7 +309,7 @@ WRONG = {
     "unknown operation": fields(70, 1, 1, 1, False, 100, 0, [[99, b"key"]], []),
     "operation without fields": fields(70, 1, 1, 1, False, 100, 0, [[6]], []),
     "operation is nil": fields(70, 1, 1, 1, False, 100, 0, [None], []),
-    "an atomic with an increment": fields(70, 1, 1, 1, False, 100, 0, [[5, [[3, b"k", 1]]]], []),
+    "an atomic with a touch": fields(70, 1, 1, 1, False, 100, 0, [[5, [[4, b"k", 1]]]], []),
     "number over 64 bits": b"\x92\x48" + b"\xc4\x09" + b"\xff" * 9,
     "extension": b"\x92\x48\xc7\x00\x05",
     "reserved byte": b"\x92\x48\xc1",

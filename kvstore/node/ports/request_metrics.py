@@ -9,7 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.cluster.old_forms import reason_in, without_ranges
 from kvstore.cluster.operations import (
+    ANSWER_FULL,
+    READ_IN_PART,
     Absent,
     Atomic,
     Code,
@@ -24,9 +27,7 @@ from kvstore.cluster.operations import (
     Scan,
     Stale,
     Touch,
-    without_ranges,
 )
-from kvstore.node.routing.pending_request import NO_ROOM, PARTLY_READ
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -58,8 +59,8 @@ _FAILURES: Final[Mapping[Code, str]] = {
     Code.FORBIDDEN: "refused",
 }
 assert set(_FAILURES) == set(Code), "every failure of an operation is an outcome"
-_CONTINUED: Final = (NO_ROOM, PARTLY_READ)
-"""The results for the rest of a partly served read, which the client requests again."""
+_CONTINUED: Final = (ANSWER_FULL, READ_IN_PART)
+"""The reasons for the rest of a partly served read, which the client requests again."""
 
 
 def outcome_of(results: Sequence[Result]) -> str:
@@ -71,7 +72,7 @@ def outcome_of(results: Sequence[Result]) -> str:
         return _OUTCOMES.get(type(results[0]), "ok")
     if Failed not in map(type, results):
         return "ok"
-    failures = (result for result in results if type(result) is Failed and result not in _CONTINUED)
+    failures = (one for one in results if type(one) is Failed and reason_in(one) not in _CONTINUED)
     return next((_FAILURES[failure.code] for failure in failures), "ok")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.operations import Code, Failed, Get, Scan
+from kvstore.cluster.operations import BACKLOG, BACKLOG_TIMEOUT, Code, Failed, Get, Scan
 from kvstore.node.routing.pending_request import PARTLY_READ
 
 if TYPE_CHECKING:
@@ -30,7 +30,8 @@ def timeout_failure(table: SlotTable, me: NodeId, ticket: Ticket, *, never_start
         return Failed(Code.UNKNOWN, why)
     if cause is not None:
         why = cause.detail.removesuffix(_NOT_WRITTEN) + ("" if is_read else _NOT_WRITTEN)
-        return Failed(Code.UNAVAILABLE, why, cause.retry_after_ms, cause.reason)
+        reason = BACKLOG_TIMEOUT if cause.reason == BACKLOG else cause.reason
+        return Failed(Code.UNAVAILABLE, why, cause.retry_after_ms, reason)
     missing, members = table.missing_members(number)
     if 2 * missing >= members > 0:
         why = f"{missing} of the {members} nodes that hold this key are down or cannot be reached"

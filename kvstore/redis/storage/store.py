@@ -158,7 +158,7 @@ class Store:
             KVError: nothing was written.
         """
         self.batches += 1
-        batch = Atomic(writes)
+        batch = Atomic([*writes])
         key = writes[0].key
         outcome = await self._driver.execute(batch, key, self._driver.deadline(None))
         for _ in range(SETTLING_ATTEMPTS_MAX):

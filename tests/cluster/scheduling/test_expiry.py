@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from kvstore.cluster.limits import EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX
+from kvstore.cluster.old_forms import incr_with_ttl, touch_if
 from kvstore.cluster.operations import (
     KEEP_TTL_MS,
     Absent,
@@ -18,8 +19,6 @@ from kvstore.cluster.operations import (
     Result,
     Scan,
     Touch,
-    incr_with_ttl,
-    touch_if,
 )
 from kvstore.cluster.records import encode_record, pack_version
 from kvstore.cluster.replication import scan

@@ -5,7 +5,8 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from kvstore.cluster.large_values import RESERVATIONS
-from kvstore.cluster.operations import ADDABLE, Atomic, Code, Incr, PutManifest, incr_as_put
+from kvstore.cluster.old_forms import ADDABLE, incr_as_put
+from kvstore.cluster.operations import Atomic, Code, Incr, PutManifest
 from kvstore.cluster.replication.steps import Finish, Finished, Lock, Vote
 from kvstore.node.ports.checks import check_operation
 from tests.cluster.test_rules_transactions import A, B, C, Slots, put
