@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import threading
 import time
 from contextlib import contextmanager
@@ -419,7 +420,8 @@ def test_the_order_of_backups_counts_and_not_their_dates(fresh, tmp_path, monkey
             assert f"{ahead} has a date in the future" in done.stderr
             names.append(done.stdout.split()[0])
         assert backup_names(LocalFolder(tmp_path)) == [ahead, *names]
-        assert "last backup: -" not in command_here("status", url=fresh.url).stdout
+        status = command_here("status", url=fresh.url).stdout
+        assert re.search(r"last backup: (\d+m)?\d+s ago", status)
         last = command_here("backup", "--keep", "1", folder, url=fresh.url)
         assert "in the future" not in last.stderr
         assert backup_names(LocalFolder(tmp_path)) == [last.stdout.split()[0]]
