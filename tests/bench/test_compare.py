@@ -33,7 +33,7 @@ from tests.bench.compare.cases import (
 from tests.bench.compare.faults import PAUSE_S, Writer
 from tests.bench.compare.imports import values
 from tests.bench.compare.latency import LatencyRow
-from tests.bench.compare.ratios import Spread, ratio, spread
+from tests.bench.compare.ratios import Spread, ratio, ratio_text, spread
 from tests.bench.compare.redis_import import set_command, slot_of_key, write_import
 from tests.bench.compare.redis_phases import mset_groups
 from tests.bench.compare.report import page
@@ -77,6 +77,17 @@ def test_a_ratio_is_the_median_of_the_ratios_of_the_rounds() -> None:
     ours = [sample("ringkv", n, rate, 1.0, "put") for n, rate in enumerate((100, 200, 400))]
     theirs = [sample("etcd", n, rate, 1.0, "put") for n, rate in enumerate((200, 400, 100))]
     assert ratio(ours, theirs, by_p99=False) == Spread(0.5, 0.5, 4.0)
+
+
+def test_a_few_lost_rounds_of_many_do_not_make_stores_level() -> None:
+    ours = [sample("ringkv", n, 100, 1.0, "put") for n in range(21)]
+
+    def text(rounds_lost):
+        theirs = [sample("etcd", n, 200 if n < rounds_lost else 50, 1.0, "put") for n in range(21)]
+        return ratio_text(ratio(ours, theirs, by_p99=False))
+
+    assert text(5) == "2.00 (2.00 to 2.00)"
+    assert text(6) == "level: 2.00 (0.50 to 2.00)"
 
 
 def test_rounds_without_both_figures_do_not_count() -> None:
@@ -170,7 +181,7 @@ def test_a_run_without_the_published_workloads_changes_no_page(checkout) -> None
     assert {file: file.read_text() for file in before} == before
 
 
-def test_stores_are_level_unless_one_wins_every_round(checkout) -> None:
+def test_in_few_rounds_stores_are_level_unless_one_wins_them_all(checkout) -> None:
     rounds = {"ringkv": (10, 20, 30), "ringkv-one-slot": (9, 40, 50), "etcd": (9, 19, 29)}
     samples = [
         sample(name, number, rate, 1.0, "get")

@@ -29,7 +29,8 @@ INTRODUCTION: Final = """\
 The stores of a table are up together. In each round they run a workload one after the other, in
 random order, with the same keys, values and number of clients. Each phase first waits for
 compactions and other background work. A figure is the median of the rounds, with the range in
-brackets. A ratio compares figures of the same round, and says *level* if its range includes 1.
+brackets. A ratio compares figures of the same round. Its brackets have the 95 % confidence
+interval of its median, and it says *level* if that includes 1.
 The last two tables, on very many keys and one large value, have a single run of each store.
 A percentile is shown only if at least ten calls lie beyond it, in each round.
 

@@ -54,7 +54,14 @@ FAST_FAILOVER: Final = {
     "mongodb": "mongodb, election timeout 1 s",
     "redis": "redis, node timeout 1 s",
 }
-README_WORKLOADS: Final = ("get", "get-64-tasks", BATCHES, SORTED_PAGE, "transfer-32-tasks")
+README_WORKLOADS: Final = (
+    "get",
+    "get-64-tasks",
+    BATCHES,
+    SORTED_PAGE,
+    "transfer-32-tasks",
+    "booking-32-tasks",
+)
 README_FAULTS: Final = {
     "kill -9": "slowest write when a node is killed (s)",
     "freeze": "slowest write when a node hangs (s)",
@@ -132,7 +139,7 @@ def readme_table(rates_block: str, waits_block: str) -> str:
         if (row, STORES[OURS]) in rates
     ]
     notes = [
-        "The highest median is bold, and ≈ marks a rate that differs from ringkv's only by noise."
+        "The highest median is bold, and ≈ marks a rate that the rounds cannot tell from ringkv's."
     ]
     if "redis" in stores:
         notes.append("The keys of a Redis batch share a slot.")
