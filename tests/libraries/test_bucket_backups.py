@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.libraries, pytest.mark.timeout(900)]
 
 WORKERS = 4
 BACKUPS = int(os.environ.get("BUCKET_BACKUPS", "2"))
-"""Twenty take minutes, which is too long for CI."""
+"""Twenty take minutes."""
 ACCOUNTS = {f"account:{number}": 1_000 for number in range(8)}
 PLACE = f"s3://{BUCKET}/bank"
 

@@ -6,7 +6,7 @@ import pytest
 def chunks(count, *, size, quick):
     """Return ranges of `size` seeds for `parametrize`.
 
-    Only `make test-long` runs the seeds from `quick` on. CI has time for the first quarter of all.
+    The seeds from `quick` on are `long`, and those after the first quarter of all are `longest`.
     """
     later = [pytest.mark.long, pytest.mark.longest]
     return [

@@ -1,4 +1,4 @@
-"""A pytest plugin for CI: a skipped test fails the run, unless its reason is listed here."""
+"""A pytest plugin for checks: a skipped test fails the run, unless its reason is listed here."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Run the checks that `make test` and `make test-long` leave out: ``make check PARTS=...``.
+"""Run the checks that take too long for CI: ``make check PARTS=...``.
 
 Without a list of parts, it runs those of a release, and prints one table. A part that fails does
 not stop the others. A part that cannot run on this machine counts as failed: its tests would only
@@ -79,15 +79,18 @@ FIREWALL: Final = Need(
 
 PYTHON: Final = ".venv/bin/python -m"
 PYTEST: Final = f"{PYTHON} pytest -q -p tests.support.file_times --dist loadgroup"
-LONGEST: Final = (
-    f"{PYTEST} -n 4 -p tests.support.listed_skips --hypothesis-profile thorough -m longest"
-)
+LONG: Final = f"{PYTEST} -n 4 -p tests.support.listed_skips --hypothesis-profile thorough"
 NEMESIS: Final = f"{PYTHON} tests.nemesis.nemesis --seed {SEED}"
 
 OF_A_RELEASE: Final = {
     "newest": Part(
         ".ci/newest -n 2 tests/values tests/wire tests/recipes tests/client"
         " --ignore tests/client/scanning"
+    ),
+    "lowest": Part(".ci/lowest -p tests.support.listed_skips"),
+    "libraries": Part(
+        f"{PYTEST} -n 2 -p tests.support.listed_skips -m libraries",
+        installs="torch libraries queues time-machine-2 typescript",
     ),
     "fuzz": Part(f"{PYTHON} tests.fuzz.fuzz --seed {SEED}"),
     "fuzz-http": Part(
@@ -98,8 +101,9 @@ OF_A_RELEASE: Final = {
     "nemesis-haproxy": Part(f"{NEMESIS} --seconds 120 --load-balancer haproxy"),
     "nemesis-nginx": Part(f"{NEMESIS} --seconds 120 --load-balancer nginx"),
     "simulate": Part(f"{PYTHON} tests.simulation.simulate {SEED}:{SEED + 1_000}"),
-    "longest": Part(f"{LONGEST} -k 'not minio and not garage'"),
-    "s3-servers": Part(f"{LONGEST} -k 'minio or garage'", S3_SERVERS),
+    "long": Part(f"{LONG} -m 'long and not longest and not libraries'"),
+    "longest": Part(f"{LONG} -m longest -k 'not minio and not garage'"),
+    "s3-servers": Part(f"{LONG} -m longest -k 'minio or garage'", S3_SERVERS),
     "properties": Part(
         f"{PYTEST} -n 4 -m hypothesis --hypothesis-profile search --hypothesis-seed {SEED}"
     ),
@@ -129,11 +133,6 @@ OF_A_RELEASE: Final = {
 }
 
 PARTS: Final = OF_A_RELEASE | {
-    # CI runs these two.
-    "lowest": Part(".ci/lowest"),
-    "libraries": Part(
-        f"{PYTEST} -n 2 -m libraries", installs="torch libraries queues time-machine-2 typescript"
-    ),
     # These two measure the tests.
     "coverage": Part(f"{PYTHON} tests.tools.line_coverage"),
     "mutants": Part(
