@@ -39,6 +39,7 @@ from kvstore.cluster.operations import (
     BACKLOG,
     BACKLOG_TIMEOUT,
     BY_IS_IN_AMOUNT,
+    KEEP_TTL_MS,
     LARGE_BATCH,
     NOT_A_MEMBER,
     QUEUE_FULL,
@@ -115,6 +116,11 @@ def incr_in(op: Put) -> Incr | None:
         return Incr(op.key, msgspec.msgpack.decode(op.value, type=int))
     except msgspec.DecodeError:
         return None
+
+
+def expiry_as_ttl(unix_ms: int) -> int:
+    """Return the `Put.ttl_ms` with which a key expires at this Unix time, or never for 0."""
+    return min(-unix_ms, KEEP_TTL_MS - 1) if unix_ms else 0
 
 
 def scan_within(scan: Scan, start: bytes, stop: bytes, reverse: bool) -> Scan:

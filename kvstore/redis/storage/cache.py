@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.cluster.old_forms import expiry_as_ttl
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
 from kvstore.common.redis_keys import (
     ABSENCE,
@@ -216,9 +217,10 @@ def batch_of(tx: Transaction, versions: dict[bytes, bytes], tag: bytes) -> list[
         expect = versions.get(name)
         if head is None:
             writes.append(Delete(tag + HEAD + name, expect))
-        else:  # a negative time to live is an absolute expiry time
+        else:
             value = msgspec.Raw(encode(head.value))
-            writes.append(Put(tag + HEAD + name, value, ttl_ms=-head.expires_at_ms, expect=expect))
+            ttl_ms = expiry_as_ttl(head.expires_at_ms)
+            writes.append(Put(tag + HEAD + name, value, ttl_ms=ttl_ms, expect=expect))
     for name, version in versions.items():
         if name not in tx.heads:
             writes.append(Check(tag + HEAD + name, version))
