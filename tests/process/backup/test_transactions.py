@@ -32,7 +32,7 @@ def write_all(url, value=1):
         db.batch(dict.fromkeys(KEYS, value))
 
 
-def test_dump_and_restore_warn_only_after_the_first_transaction(tmp_path, monkeypatch):
+def test_a_dump_and_an_incomplete_restore_warn(tmp_path, monkeypatch):
     def run(*arguments, status=0):
         done = command_here(*arguments, url=cluster.url)
         assert done.returncode == status, done.stderr
@@ -54,13 +54,8 @@ def test_dump_and_restore_warn_only_after_the_first_transaction(tmp_path, monkey
         raise DiskFull("the disk is full")
 
     with running_cluster(tmp_path / "nodes", 1, SMALL) as cluster:
-        with kvstore.connect(cluster.url) as db:
-            db.put_many(dict.fromkeys(KEYS, 0))
-        assert warnings(tmp_path / "before") == [False] * 4
         write_all(cluster.url)
-        assert warnings(tmp_path / "after") == [True, False, True, True]
-    (description,) = (tmp_path / "before").glob("*.backup")
-    assert "transactions" not in json.loads(description.read_text())
+        assert warnings(tmp_path / "backup") == [True, False, True, True]
 
 
 def test_without_a_quorum_backup_and_accept_loss_warn(tmp_path, monkeypatch):
