@@ -13,6 +13,8 @@ from tests.simulation.runtime.network import ack_timeouts
 
 KEYS = [f"k{number}" for number in range(12)]
 BEYOND_DETECTION_S_MAX = 0.5
+TWO_ATTEMPTS_S_MAX = 1.7
+"""Behind a balancer, a write that was forwarded to the node in vain may be retried at that node."""
 
 
 def cut_off(victim: int, *, balanced: bool) -> tuple[float, float]:
@@ -50,7 +52,8 @@ def cut_off(victim: int, *, balanced: bool) -> tuple[float, float]:
 @pytest.mark.parametrize("victim", range(3))
 def test_a_write_waits_little_longer_than_the_failure_detection(victim, balanced) -> None:
     slowest_seconds, detection_seconds = cut_off(victim, balanced=balanced)
-    assert slowest_seconds <= detection_seconds + BEYOND_DETECTION_S_MAX
+    limit_seconds = TWO_ATTEMPTS_S_MAX if balanced else detection_seconds + BEYOND_DETECTION_S_MAX
+    assert slowest_seconds <= limit_seconds
 
 
 def forwarded_to_a_dead_node(frozen_after_s: float) -> int:
