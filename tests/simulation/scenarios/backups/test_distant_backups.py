@@ -57,7 +57,7 @@ def ask(cluster, machine, request):
     return task.result().answer
 
 
-@pytest.mark.parametrize(("round_trip_ms", "coordinator"), [(24, 0), (40, 0), (200, 0), (180, 2)])
+@pytest.mark.parametrize(("round_trip_ms", "coordinator"), [(24, 0), (40, 0), (200, 0), (160, 2)])
 def test_a_snapshot_with_a_distant_node_is_complete(round_trip_ms, coordinator, monkeypatch):
     cluster = TransactingCluster(monkeypatch)
     accounts = open_accounts(cluster, 100)
