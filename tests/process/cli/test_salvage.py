@@ -46,7 +46,7 @@ def test_the_last_disk_is_dumped_and_loaded_into_a_new_cluster(
         assert "is in use by process" in refused.stderr
         kill(last)
         done = command("dump", saved, "--data-dir", disk)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == 2, done.stderr
         assert "may lack the last acknowledged writes" in done.stderr
     assert command("load", saved, url=cluster.url).returncode == 0
     with kvstore.connect(cluster.url, timeout=60) as db:

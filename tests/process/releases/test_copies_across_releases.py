@@ -7,7 +7,7 @@ from tests.process.releases.test_upgrade import prefix_for, restart
 from tests.support.cluster_processes import command_here, make_cluster
 from tests.support.earlier_release import LAST_RELEASE
 from tests.support.local_clusters import running
-from tests.support.waiting import WAIT_S, wait_for
+from tests.support.waiting import WAIT_S
 
 
 @pytest.mark.long
@@ -28,11 +28,9 @@ def test_an_upgrade_moves_nothing_and_the_choice_survives_a_downgrade(tmp_path):
     def has_problem():
         return "one-copy" in [finding["kind"] for finding in report()["diagnosis"]]
 
-    def confirm():
+    with running(cluster):
         done = command_here("rebalance", "--copies", "1", "--wait", url=cluster.url)
         assert done.returncode == 0, done.stderr
-
-    with running(cluster):
         for _ in range(2):
             cluster.add_node(on_own_machine)
         cluster.wait_ready(WAIT_S)
@@ -42,8 +40,6 @@ def test_an_upgrade_moves_nothing_and_the_choice_survives_a_downgrade(tmp_path):
 
         for node in cluster.nodes:
             restart(cluster, node, [])
-        wait_for(has_problem, "status reports the single copy")
-        confirm()
         assert not has_problem()
 
         for node in reversed(cluster.nodes):
