@@ -239,16 +239,24 @@ class SnapshotParticipant:
         both times (R37).
         """
         transactions = self._table.transactions
-        allowance_s = transactions.allowance_ms() / 1_000
         if snapshot not in self._drains:
-            self._drains[snapshot] = self._loop.call_later(
-                DRAIN_S + allowance_s, self._end_drain, snapshot
-            )
+            self._limit_drain(snapshot, waited_ms=0)
             transactions.is_draining = True
-        until = self._loop.time() + DRAIN_WAIT_S + allowance_s
+        until = self._loop.time() + DRAIN_WAIT_S + transactions.allowance_ms() / 1_000
         # Polled, so that the core's path of a transaction has no callback for backups.
         while transactions.unfinished() and self._loop.time() < until:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_S)
+
+    def _limit_drain(self, snapshot: int, waited_ms: int) -> None:
+        """End a drain whose time is up, or else look again soon, because slow disks may recover."""
+        drain_ms = round(1_000 * DRAIN_S)
+        step_ms = min(drain_ms + self._table.transactions.allowance_ms() - waited_ms, drain_ms)
+        if step_ms <= 0:
+            self._end_drain(snapshot)
+        else:
+            self._drains[snapshot] = self._loop.call_later(
+                step_ms / 1_000, self._limit_drain, snapshot, waited_ms + step_ms
+            )
 
     def _end_drain(self, snapshot: int) -> None:
         if (timer := self._drains.pop(snapshot, None)) is not None:
