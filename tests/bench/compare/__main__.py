@@ -67,10 +67,12 @@ PARTS: Final = ("main", "ycsb", "sizes", "latency", "bulk", "large", "faults")
 LARGE_MIB: Final = 1_024
 PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
 """The tables of ycsb and sizes have only rates, which need less time than CPU times and a P99."""
+ROUNDS: Final = {"main": 21, "ycsb": 5, "sizes": 5}
+"""The published table needs enough rounds to tell which store is faster."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--rounds", type=click.IntRange(1, 100), default=5, show_default=True)
+@click.option("--rounds", type=click.IntRange(1, 100), show_default="21, but 5 for ycsb and sizes")
 @click.option(
     "--seconds",
     type=click.FloatRange(min=0, min_open=True),
@@ -152,7 +154,7 @@ PHASE_S: Final = {"main": 0.5, "ycsb": 0.25, "sizes": 0.25, "bulk": 0.5}
 )
 @dir_option
 def compare(
-    rounds: int,
+    rounds: int | None,
     seconds: float | None,
     parts: tuple[str, ...],
     names: tuple[str, ...],
@@ -183,7 +185,7 @@ def compare(
         run = Run(directory, out, found, installed_stores(wanted, directory, found), seconds)
         for part, of_table in TABLES.items():
             if its_cases := [case for case in of_table if case in cases]:
-                run.part(part, partial(run.table, part, its_cases, keys, rounds))
+                run.part(part, partial(run.table, part, its_cases, keys, rounds or ROUNDS[part]))
         if "latency" in chosen:
             run.part("latency", partial(run.latency, latency_keys, latency_calls))
         if "bulk" in chosen:
