@@ -119,12 +119,15 @@ class Handovers:
             else:
                 self._planned[number] = None  # try it again after the others
 
-    def begin(self, slot: Slot, primary: Primary, successor: NodeId) -> None:
+    def begin(
+        self, slot: Slot, primary: Primary, successor: NodeId, *, is_condemned: bool = False
+    ) -> None:
         """Start transferring the leadership of a slot from this node to ``successor``.
 
         New requests for the slot are queued during the transfer. See rule 10 of `protocol.md`.
         """
         primary.handing_to = successor
+        primary.is_condemned = is_condemned
         self.active[slot.number] = self._ctx.now_ms
         self.advance(slot, primary)
 
@@ -139,6 +142,8 @@ class Handovers:
             and primary.committed == slot.sequence
             and primary.durable.get(successor, -1) == slot.sequence
         ):
+            if primary.is_condemned:  # R18: until now, the successor may have needed this copy
+                slot.mark_damaged(self._ctx)
             self._ctx.out.send[successor].append(HandOver(slot.number, primary.ballot))
 
     def end(self, number: int) -> None:

@@ -174,7 +174,7 @@ def test_r18_an_emptied_member_counts_in_an_election_if_a_damaged_one_is_ahead()
     c.put(1, b"1", "never committed")
     c.drop(1, 2)
     c.drop(1, 3)
-    c.nodes[1].table.scrub._mark_damaged(c.slot(1))  # as a rebuild does
+    c.slot(1).mark_damaged(c.nodes[1].table.scrub._ctx)  # as a rebuild does
     c.nodes[1].end_tick()
     c.sync(1)
     c.reconnect(3)

@@ -48,10 +48,10 @@ def never_compare(patch: pytest.MonkeyPatch) -> None:
 def never_copy(patch: pytest.MonkeyPatch) -> None:
     """A damaged replica claims to be undamaged."""
 
-    def bad(scrub: Any, slot: Slot) -> None:
+    def bad(slot: Slot, ctx: Any) -> None:
         return None
 
-    patch.setattr("kvstore.cluster.scheduling.scrub.Scrub._mark_damaged", bad)
+    patch.setattr("kvstore.cluster.replication.slot.Slot.mark_damaged", bad)
 
 
 @pytest.mark.parametrize("plant", [serve_what_rots, never_compare, never_copy])
