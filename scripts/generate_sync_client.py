@@ -45,6 +45,7 @@ _BALANCED: Final = rf"(?:[^()]|\({_CALL}\))*"
 
 _OF_ALL: Final = (
     (rf"\bawait uncancelled\(({_BALANCED}?)(?:, limit_s=\w+\s*)?\)", r"\1"),
+    (r" \| Awaitable\[(?:[^][]|\[[^][]*\])*\]", ""),
     (r"\bAwaitable\[((?:[^][]|\[[^][]*\])*)\]", r"\1"),
     (r"\basyncio\.to_thread\(([\w.]+)(, )?", r"\1("),
     (r"\bawait a(?=next\()", ""),
@@ -55,6 +56,7 @@ _OF_ALL: Final = (
     (r"\b(kvstore\.[\w.]+)\.aio\b", r"\1.sync"),
     (r"\basync_(?=\w)", ""),
     (r"\basyncio\.sleep\b", "time.sleep"),
+    (r"\bfor (\w+) in (.*):\n +yield \1\n", r"yield from \2\n"),
 )
 """Regular expressions and what stands in their place, applied in this order."""
 
@@ -96,7 +98,6 @@ _OF_THE_CLIENT: Final = (
     (r"\bOpening,\s", ""),
     (r"from inspect import markcoroutinefunction\n", ""),
     (r"\nmarkcoroutinefunction\(.*\n", ""),
-    (r"for pair in (.*):\n +yield pair\n", r"yield from \1\n"),
     (
         r"(?=from kvstore\.client\.scanning\.walk )",
         "from kvstore.client.mapping import KeyMapping\n",

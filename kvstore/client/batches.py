@@ -6,7 +6,7 @@ the lowest one, which coordinates the commit (rule 22 of `protocol.md`), and sma
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -14,7 +14,7 @@ from kvstore.client.runs import REQUEST_BYTES_SOFT_MAX, operation_bytes
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX
 from kvstore.cluster.operations import Atomic, Check, Incr, transaction_bytes
 from kvstore.cluster.placement.slots import slots_of
-from kvstore.cluster.records import VERSION_BYTES
+from kvstore.cluster.records import VERSION_OF_NONE
 from kvstore.errors import BadRequest, ValueTooLarge
 from kvstore.values.codec import version_to_text
 
@@ -22,9 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from kvstore.cluster.operations import Delete, Done, Put, PutManifest
-
-VERSION_OF_NONE: Final = bytes(VERSION_BYTES)
-"""A version that no record can have, because ballots and sequence numbers begin at 1."""
 
 
 def atomic(writes: Iterable[Put | Delete], conditions: Mapping[bytes, bytes], what: str) -> Atomic:

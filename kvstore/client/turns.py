@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from kvstore.client.batches import VERSION_OF_NONE
 from kvstore.client.exchange import Exchange
 from kvstore.cluster.operations import ABSENT, Absent, Atomic, Check, Found, Get
-from kvstore.cluster.records import record_version
+from kvstore.cluster.records import VERSION_OF_NONE, record_version
 from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:

@@ -18,10 +18,10 @@ class JobLost(KVError):
 
 
 class Duplicate(KVError):
-    """Another record of a table has the same values in a unique index; nothing was written.
+    """Another record of a table has the same id, or values in a unique index; nothing was written.
 
     Attributes:
-        index: The name of the index.
+        index: The name of the index, or of the field with the id.
         key: The key of the existing record.
     """
 

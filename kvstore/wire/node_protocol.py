@@ -165,6 +165,15 @@ class TopologyChanged(msgspec.Struct, frozen=True, array_like=True, tag=89):
     failed: Failed | None = None
 
 
+class TableNames(msgspec.Struct, frozen=True, array_like=True, tag=97):
+    """Names of tables (`node.routing.table_guard`). The receiver confirms them with the same frame.
+
+    Nodes of 0.13 cannot decode this message.
+    """
+
+    names: tuple[bytes, ...]
+
+
 Frame = (
     Hello
     | Welcome
@@ -193,6 +202,7 @@ Frame = (
     | TopologyChanged
     | LossQuery
     | LossReply
+    | TableNames
 )
 
 

@@ -8,12 +8,12 @@ import pytest
 
 import kvstore
 from kvstore.recipes import Duplicate, IndexNotReady
-from tests.storage.stores.tables import MEMBERS, members
+from tests.storage.stores.tables import MEMBERS, PRICES, members, prices
 from tests.storage.test_formats import STORES
 from tests.support.waiting import WAIT_S
 
 
-@pytest.mark.parametrize("name", ["table-1", "programs-0.13"])
+@pytest.mark.parametrize("name", ["table-1", "programs-0.13", "table-2"])
 def test_a_stored_table_is_read_and_continued(name, tmp_path):
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path)
@@ -33,3 +33,10 @@ def test_a_stored_table_is_read_and_continued(name, tmp_path):
         assert table.find("team", UUID(int=13)).id == 3
         assert table.repair() == 0
         assert db.count("member.index:") == 14
+        assert db.get("member.table")["format"] == (2 if name == "table-2" else 1)
+        table.convert()
+        assert table.page("city+joined", "New York").records == [*table.get_many([1, 2]).values()]
+        assert (table.repair(), db.count("member.index:")) == (0, 14)
+        if name == "table-2":
+            assert [*prices(db).scan("amount")] == PRICES
+            assert prices(db).repair() == 0

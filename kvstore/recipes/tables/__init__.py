@@ -1,1 +1,1 @@
-"""The parts of a table that need no I/O. `kvstore.recipes.aio.table` explains how a table works."""
+"""The parts of a table that need no I/O. `docs/internals/tables.md` explains how a table works."""

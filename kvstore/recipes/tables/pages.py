@@ -41,18 +41,18 @@ class Span(NamedTuple):
         raise BadRequest(f"the cursor {cursor!r:.40} is not from a page with these arguments")
 
 
-def cursor_at(entry: str) -> str:
-    """Return the cursor of a page, given its last entry without the prefix of the index."""
-    return entry.encode().hex()
+def cursor_at(position: str) -> str:
+    """Return the cursor of a page, given the `Index.position` of its last entry."""
+    return position.encode().hex()
 
 
 def span_of(schema: Schema, name: str, values: tuple[Any, ...], start: Any, stop: Any) -> Span:
     """Return the entries whose first fields have `values`, and whose next is within the bounds."""
-    prefix = "".join(schema.encoded(name, values, unique=False))
+    prefix = "".join(schema.encoded(name, values))
     if start is None and stop is None:
         return Span(prefix, prefix, None)
     low, high = (
-        "" if bound is None else schema.encoded(name, (*values, bound), unique=False)[-1]
+        "" if bound is None else schema.encoded(name, (*values, bound))[-1]
         for bound in (start, stop)
     )
     # An open end extends only over values of the other bound's type, and so leaves out None.

@@ -1,7 +1,5 @@
 """The messages between a gateway and its Lua processes."""
 
-# ruff: noqa: TC001, TC003 - msgspec reads the annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Self
 

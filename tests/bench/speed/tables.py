@@ -1,15 +1,14 @@
-"""Measure tables beside hand-written indexes and PostgreSQL, on many nodes, and at a large size."""
+"""Measure tables beside hand-written indexes, PostgreSQL and the last release, and when large."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import statistics
+import subprocess
 import sys
 import time
-from contextlib import ExitStack
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, Final
@@ -24,37 +23,21 @@ from tests.bench.common.page import page_option, publish, table
 from tests.bench.common.runner import dir_option, measuring
 from tests.bench.compare.postgres import Postgres
 from tests.bench.compare.postgres_phases import asyncpg
+from tests.bench.speed import table_client
+from tests.bench.speed.side_by_side import ratio_cell
+from tests.bench.speed.table_client import INDEXES, STORED, TASKS, User, user
+from tests.support.earlier_release import LAST_RELEASE, running_from, source_of
 from tests.support.local_clusters import CLIENT_TIMEOUT_S, new_cluster, running, stop
-from tests.support.processes import pid_of
+from tests.support.paths import ROOT
+from tests.support.processes import cpu_us, pid_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-STORED: Final = 2_000
-CITIES: Final = 20
 PAGE: Final = 20
-WRITERS: Final = 32
 CALLS: Final = {"put": 100, "lookup": 2_000, "page": 100, "backfill": 1}
 """The calls of one round. A backfill indexes all stored records."""
-
-INDEXES: Final[dict[str, Any]] = {"unique": ["email"], "index": ["city+created"]}
-
-
-@dataclass
-class User:
-    """The record of all contestants."""
-
-    id: int
-    email: str
-    city: str
-    created: datetime
-
-
-def user(number: int) -> User:
-    """Return the user with this id."""
-    created = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(seconds=number)
-    return User(number, f"user{number}@example.org", f"city{number % CITIES}", created)
 
 
 def store(db: kvstore.Client, name: str, numbers: Iterable[int]) -> None:
@@ -139,6 +122,8 @@ class ByTable:
         self._users = recipes.table(db, "user", type=User, **INDEXES)
         self._users.build()
         self.put = self._users.put
+        for number in range(STORED):  # a client's first writes in each slot cost more
+            self.put(user(number))
 
     def lookup(self, like: User) -> User | None:
         """Return the record with this address."""
@@ -167,7 +152,7 @@ class ByPostgres:
     async def _fill(self) -> None:
         await self.connection.execute(
             "create table users (id bigint primary key, email text unique, city text,"
-            " created timestamptz); create index on users (city, created)"
+            " created timestamptz, visits int); create index on users (city, created)"
         )
         rows = [(*vars(user(number)).values(),) for number in range(STORED)]
         await self.connection.copy_records_to_table("users", records=rows)
@@ -176,8 +161,8 @@ class ByPostgres:
     async def put(self, new: User) -> None:
         """Store a record."""
         await self.connection.execute(
-            "insert into users values ($1, $2, $3, $4) on conflict (id) do update"
-            " set email = $2, city = $3, created = $4",
+            "insert into users values ($1, $2, $3, $4, $5) on conflict (id) do update"
+            " set email = $2, city = $3, created = $4, visits = $5",
             *vars(new).values(),
         )
 
@@ -257,51 +242,45 @@ def costs(folder: Path, rounds: int) -> str:
     return table(["store", "call", "by hand", "table", "ratio", "PostgreSQL"], rows)
 
 
-async def write_concurrently(url: str, pids: list[int], rounds: int) -> list[list[str]]:
-    """Return a row for hand-written puts and one for a table's, with the load of the nodes."""
+@contextmanager
+def release_side(source: Path, folder: Path) -> Iterator[Callable[[str, int], float]]:
+    """Start three nodes and a client from this source; yield what measures a round of theirs."""
 
-    async def by_hand(new: User) -> None:
-        async def run(tx: kvstore.AsyncTransaction) -> None:
-            holder = await tx.get(email_key(new.email))
-            write_by_hand(tx, new, holder, await tx.get(keys.join("hand", new.id), type=User))
+    def cpu_ms_of(call: str, tasks: int) -> float:
+        assert client.stdout is not None
+        before_us = sum(map(cpu_us, pids))
+        print(call, tasks, file=client.stdin, flush=True)
+        records, client_s = map(float, client.stdout.readline().split())
+        return ((sum(map(cpu_us, pids)) - before_us) / 1_000 + client_s * 1_000) / records
 
-        await db.transact(run)
-
-    async def write(put: Callable[[User], Any]) -> None:
-        for _ in range(per_writer):
-            await put(user(next(new_ids)))
-
-    new_ids, per_writer = count(), 20
-    async with kvstore.connect_async(url, timeout=CLIENT_TIMEOUT_S) as db:
-        users = recipes.table(db, "user", type=User, **INDEXES)
-        await users.build()
-        puts: dict[str, Callable[[User], Any]] = {"by hand": by_hand, "table": users.put}
-        used_s = {name: [0.0] * len(pids) for name in puts}
-        elapsed_s = dict.fromkeys(puts, 0.0)
-        for name, put in [*puts.items()] * rounds:
-            before_s = [*map(cpu_s, pids)]
-            began_at = time.monotonic()
-            await asyncio.gather(*(write(put) for _ in range(WRITERS)))
-            elapsed_s[name] += time.monotonic() - began_at
-            for at, pid in enumerate(pids):
-                used_s[name][at] += cpu_s(pid) - before_s[at]
-    total = rounds * WRITERS * per_writer
-    return [
-        [str(len(pids)), name, f"{total / elapsed_s[name]:.0f}"]
-        + [f"{of(used_s[name]) * 1_000 / total:.2f}" for of in (statistics.mean, max)]
-        for name in puts
-    ]
+    cluster = new_cluster(folder)
+    for node in cluster.nodes:
+        node.prefix = running_from(source)
+    with running(cluster):
+        pids = [*map(pid_of, cluster.nodes)]
+        command = [*running_from(source), sys.executable, table_client.__file__, cluster.url]
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as client:
+            assert client.stdout is not None
+            client.stdout.readline()
+            yield cpu_ms_of
 
 
-def nodes(folder: Path, rounds: int) -> str:
-    """Show how evenly the writes of one table load the nodes."""
+def beside_release(folder: Path, rounds: int) -> str:
+    """Compare the CPU time of writes with the last release, which adds records only by `put`."""
     rows = []
-    for size in 3, 12:
-        with running(new_cluster(folder / str(size), nodes=size)) as cluster:
-            rows += run_async(
-                write_concurrently(cluster.url, [*map(pid_of, cluster.nodes)], rounds)
-            )
-    return table(["nodes", "indexes", "puts per second", "average node", "busiest node"], rows)
+    with (
+        release_side(source_of(LAST_RELEASE, folder / "source"), folder / "old") as old,
+        release_side(ROOT, folder / "new") as new,
+    ):
+        for tasks in 1, TASKS:
+            for call in "put", "insert", "update, sorted field", "update, other field", "put_many":
+                old_call = call if call.startswith("update") else "put"
+                pairs = [(old(old_call, tasks), new(call, tasks)) for _ in range(rounds)]
+                before, now = zip(*pairs, strict=True)
+                medians = (f"{statistics.median(each):.2f}" for each in (before, now))
+                rows.append([str(tasks), call, *medians, ratio_cell(now, before)])
+    return table(["tasks", "call", "last release, ms", "now, ms", "ratio"], rows)
 
 
 def size(folder: Path, records: int) -> str:
@@ -332,7 +311,7 @@ def size(folder: Path, records: int) -> str:
     "--part",
     "parts",
     multiple=True,
-    type=click.Choice(["costs", "nodes", "size"]),
+    type=click.Choice(["costs", "release", "size"]),
     help="Run only this part; may be repeated.",
 )
 @click.option("--rounds", default=6, type=click.IntRange(1), show_default=True)
@@ -346,8 +325,9 @@ def main(
     with measuring(parent) as folder:
         if not parts or "costs" in parts:
             publish(page, "tables", costs(folder, rounds), f"{rounds} rounds.")
-        if not parts or "nodes" in parts:
-            publish(None, "tables-nodes", nodes(folder, rounds), f"{rounds} rounds.")
+        if not parts or "release" in parts:
+            settings = f"Median and range of {rounds} rounds, compared with commit {LAST_RELEASE}."
+            publish(None, "tables-release", beside_release(folder, rounds), settings)
         if not parts or "size" in parts:
             publish(None, "tables-size", size(folder, records), "An embedded store.")
 

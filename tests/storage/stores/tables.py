@@ -7,13 +7,14 @@ import tarfile
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from uuid import UUID
 
 import kvstore
 from kvstore import keys, recipes
-from kvstore.recipes.tables.indexes import FORMAT
+from kvstore.recipes.tables.definition import FORMAT
 from tests.storage.stores.make import anonymous
 
 
@@ -38,6 +39,20 @@ MEMBERS = [
 ]
 
 
+@dataclass
+class Price:
+    id: str
+    amount: Decimal
+
+
+PRICES = [Price("a", Decimal("-2.5")), Price("b:{c}", Decimal("9.90")), Price("", Decimal("1E+2"))]
+"""Since format 2."""
+
+
+def prices(db):
+    return recipes.table(db, "price", type=Price, index=["amount"])
+
+
 def members(db, *unique):
     index = ["city+joined", "team+born", "paid+score"]
     return recipes.table(db, "member", type=Member, unique=["email", *unique], index=index)
@@ -49,8 +64,14 @@ def write(db):
         members(db).put(member)
     members(db).migrate(lambda stored: {n: v for n, v in stored.items() if v != Member.score})
     assert "score" not in db.get(keys.join("member", 1))
-    with suppress(recipes.IndexNotReady):  # a duplicate leaves this index unready
-        members(db, "team").build()
+    with suppress(KeyboardInterrupt):  # this index stays unready, and has a duplicate
+        members(db, "team").build(on_progress=interrupt)
+    prices(db).build()
+    prices(db).put_many(PRICES)
+
+
+def interrupt(_):
+    raise KeyboardInterrupt
 
 
 def main():
