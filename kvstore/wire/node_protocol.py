@@ -166,12 +166,17 @@ class TopologyChanged(msgspec.Struct, frozen=True, array_like=True, tag=89):
 
 
 class TableNames(msgspec.Struct, frozen=True, array_like=True, tag=97):
-    """Names of tables (`node.routing.table_guard`). The receiver confirms them with the same frame.
+    """Names of tables (`node.routing.table_guard`). Nodes of 0.13 cannot decode this message.
 
-    Nodes of 0.13 cannot decode this message.
+    Attributes:
+        version: The version of the definition, if a node has just read it; empty in the list that
+            opens a connection.
+        confirms: Whether the sender has learned these names from the receiver.
     """
 
     names: tuple[bytes, ...]
+    version: bytes = b""
+    confirms: bool = False
 
 
 Frame = (

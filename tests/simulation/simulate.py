@@ -25,6 +25,7 @@ from tests.simulation.search.plan import (
     with_liveness,
     with_read_waits,
     with_speeds,
+    with_tables,
     with_wrong_clock,
 )
 from tests.simulation.search.shrink import Shrinker, run, story
@@ -46,6 +47,7 @@ WORK_DUE = {
     "losses": 200,
     "backups": 200,
     "points": 200,
+    "builds": 200,
 }
 """A field of `Summary`, and the number of seeds of which at least one must have such work."""
 
@@ -73,13 +75,15 @@ class Summary(NamedTuple):
     """See `Points.counts`."""
     progress_seconds: list[float]
     """The time that each job of the liveness phase took."""
+    builds: int = 0
+    """Of tables and indexes."""
 
 
 def plan_of(seed: int) -> Plan:
     """Return the plan of a seed with all optional parts that it draws."""
     plan = with_copies(seed, with_liveness(seed, draw_whole_plan(seed)))
     plan = with_points(seed, with_read_waits(seed, with_speeds(seed, plan)))
-    return with_wrong_clock(seed, plan)
+    return with_tables(seed, with_wrong_clock(seed, plan))
 
 
 def run_seed(seed: int) -> Summary:
@@ -108,6 +112,7 @@ def run_seed(seed: int) -> Summary:
         world.backups.checked,
         world.points.counts if world.points else Counter(),
         world.liveness.progress_seconds if world.liveness else [],
+        world.tables.counts["builds"] if world.tables else 0,
     )
 
 

@@ -9,13 +9,14 @@ lookup. The names are only hints: before it refuses a write, the node reads the 
 is gone, the node forgets the name. So nobody has to be told that a table has ended.
 
 A node learns a name from `build` (`Get.guards_table`), from a write through the table, or from a
-peer. It sends each name to its peers, and all names first of all on a new link. So a node that was
-away has them before it gets a promise or a handover, without which it cannot become a primary.
+peer. It passes a new definition's name on at once, and sends all names first on each new
+connection. So a peer has the name before any later promise, confirmation or acknowledgement from
+this node, and it cannot serve a slot without those.
 """
 
 import asyncio
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import batched, islice
 from typing import Final, Protocol
 
@@ -113,7 +114,7 @@ class TableGuard:
         """The known names, each with the version of its definition when it was sent to peers."""
         self._heads: Counter[bytes] = Counter()
         """What the keys of these tables begin with, up to the first colon."""
-        self._unconfirmed: defaultdict[bytes, set[NodeId]] = defaultdict(set)
+        self._unconfirmed: dict[bytes, set[NodeId]] = {}
         """For each name that was sent: the peers that have not confirmed it."""
         self._held: dict[bytes, list[Ticket]] = {}
         """The names whose definitions are to be read next, with the operations that wait."""
@@ -233,6 +234,7 @@ class TableGuard:
     async def _answer_once_known(self, name: bytes, ticket: Ticket, result: Result) -> None:
         """Answer the read of a `build` when each peer has confirmed the name, or is away."""
         pending, at = ticket
+        self._send_unconfirmed(name)  # again, because a confirmation can get lost
         while pending.results[at] is None and any(  # noqa: ASYNC110 - a peer can go away in many ways
             node in self._reachable and self._links.takes_names(node)
             for node in self._unconfirmed.get(name, ())
@@ -242,31 +244,36 @@ class TableGuard:
 
     # -- the names ---------------------------------------------------------------------------
 
-    def on_link_up(self, node: NodeId) -> None:
+    def on_connection(self, node: NodeId) -> None:
         """Send all names to a peer."""
         for names in batched(self._names, NAMES_AT_ONCE, strict=False):
             self._links.send_names(node, TableNames(names))
 
-    def on_names(self, names: Iterable[bytes]) -> None:
-        """Learn a peer's names. The new ones are passed on, or forgotten, after a read."""
-        for name in names:
+    def on_names(self, node: NodeId, message: TableNames) -> None:
+        """Learn and confirm a peer's names, or note its confirmation."""
+        if message.confirms:
+            for name in self._unconfirmed.keys() & message.names:
+                self._unconfirmed[name].discard(node)
+            return
+        for name in message.names:
             self._learned_meanwhile.add(name)
-            if self._learn(name):
+            if message.version:
+                self._spread(name, message.version)
+            elif self._learn(name):  # the table may have ended, unknown to that peer
                 self._read_soon(name)
-
-    def on_confirmed(self, node: NodeId, names: Iterable[bytes]) -> None:
-        """Record that a peer has learned these names."""
-        for name in self._unconfirmed.keys() & names:
-            self._unconfirmed[name].discard(node)
+        self._links.send_names(node, TableNames(message.names, confirms=True))
 
     def _spread(self, name: bytes, version: bytes) -> None:
         """Learn a name. Send it for each new definition: a peer may have seen the table end."""
         self._learn(name)
-        if self._names[name] != version:
+        if self._names[name] < version:
             self._names[name] = version
             self._unconfirmed[name] = set(self._links.names())
-            for node in self._links.names():
-                self._links.send_names(node, TableNames((name,)))
+            self._send_unconfirmed(name)
+
+    def _send_unconfirmed(self, name: bytes) -> None:
+        for node in self._unconfirmed.get(name, ()):
+            self._links.send_names(node, TableNames((name,), self._names[name]))
 
     def _learn(self, name: bytes) -> bool:
         """Add a name, and return whether it is new."""

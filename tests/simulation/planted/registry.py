@@ -37,6 +37,8 @@ class Search(Enum):
     """Clusters with transactions that begin with one node (rule 36)."""
     WRONG_CLOCK = auto()
     """Clusters in which one clock is wrong by hours (rule 50)."""
+    TABLES = auto()
+    """Clusters with the workload of `tables`."""
 
 
 class Bug(NamedTuple):

@@ -63,6 +63,7 @@ INDEX_SHARE = 0.8
 ONE_NODE_SHARE = 0.12
 """Share of the seeds with transactions whose cluster begins with one node (R36)."""
 
+TABLES_SHARE = 0.15
 LIVENESS_SHARE = 0.3
 LASTING_FAULTS = (
     *("kill", "freeze", "lose", "cut from all"),
@@ -247,6 +248,7 @@ class Plan:
     snapshot_reads: bool = False
     leaps_s: tuple[int, ...] = ()
     """The errors that the fault "leap" gives to one machine's clock; see `with_wrong_clock`."""
+    tables: bool = False
 
     def __str__(self) -> str:
         parts = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "faults"]
@@ -362,6 +364,13 @@ def with_copies(seed: int, plan: Plan) -> Plan:
         return plan
     copies = rng.choice((1, 2, 4, 5))
     return replace(plan, copies=copies, nodes=max(plan.nodes, copies))
+
+
+def with_tables(seed: int, plan: Plan, share: float = TABLES_SHARE) -> Plan:
+    """In some seeds, add the workload of tables."""
+    if plan.speeds or rng_of(seed, "table workload").random() >= share:
+        return plan
+    return replace(plan, tables=True)
 
 
 def with_speeds(seed: int, plan: Plan) -> Plan:

@@ -51,6 +51,7 @@ from tests.simulation.workloads.keys import ODD_JOBS, TTL_S, History, WorkloadCl
 from tests.simulation.workloads.phantoms import Phantoms, faults_of
 from tests.simulation.workloads.points import PlanWithPoints, Points
 from tests.simulation.workloads.snapshot_reads import SNAPSHOT_KINDS, SnapshotClient
+from tests.simulation.workloads.tables import Tables
 from tests.simulation.workloads.watches import Observer
 
 if TYPE_CHECKING:
@@ -128,6 +129,7 @@ class World:
         self.phantoms = Phantoms(root, self.bank.faults)
         self._phantom_state: dict[str, Any] = {}
         self.backups = Backups(self)
+        self.tables = Tables(self) if plan.tables else None
         self.points: Points | None = None
         self.liveness: Liveness | None = None
         self._slowness = Slowness(self, plan.speeds) if plan.speeds else None
@@ -168,6 +170,7 @@ class World:
             patches.enter_context(self._unknown_times.recording())
             for workload in (key_workload, across_slots) if self.plan.leaps_s else ():
                 patches.enter_context(patch.object(workload, "TTL_S", LONG_TTL_S))
+            patches.enter_context(self.tables.seeded() if self.tables else nullcontext())
             work = self.plan.transactions
             patches.enter_context(self.steps.disturbed(work.step_fault_chance if work else 0.0))
             self._begin()
@@ -177,6 +180,8 @@ class World:
             with self._taking_points():
                 with self._slowness.applied() if self._slowness else nullcontext():
                     self._suffer()
+                    if self.tables:
+                        self.tables.stopping = True
                     self._demand_liveness()
                 self._heal(tasks)
             self._look_back()
@@ -205,6 +210,9 @@ class World:
             self.call("the opening of the bank", self.bank.open(self.callers[0].client))
         if self.phantoms.root:
             self.call("the first put", self.phantoms.open(self.callers[0].client, CALM_TIMEOUT_S))
+
+        if self.tables:
+            self.call("the first build", self.tables.open(self.callers[0].client))
 
     def call(self, what: str, work: Coroutine[Any, Any, None]) -> None:
         """Let the first client do this while there are no faults."""
@@ -237,7 +245,7 @@ class World:
             )
             self.workload_clients.append(workload_client)
             tasks.append(caller.process.spawn(workload_client.run()))
-        return tasks
+        return tasks + (self.tables.start() if self.tables else [])
 
     def _start_workload_client(
         self,
@@ -465,6 +473,8 @@ class World:
             self.call("the last audit", self.bank.close(self.callers[0].client))
         if self.phantoms.root:
             self.call("the last scan", self._close_phantoms())
+        if self.tables:
+            self.call("the last look at the tables", self.tables.close(self.callers[0].client))
         until = universe.now + CLIENTS_S_MAX
         while unheard := next(self._unheard(), ""):
             if universe.now > until:
@@ -491,6 +501,7 @@ class World:
     def _unheard(self) -> Iterator[str]:
         """Describe what observers should have heard and have not."""
         state = self.bank.closing_state | self._phantom_state
+        state |= self.tables.closing_state if self.tables else {}
         for event in self.history.events[self._last_look :]:
             if event.answer is not None:
                 state[event.key] = event.answer[0]
