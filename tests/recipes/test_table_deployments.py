@@ -35,7 +35,7 @@ def interrupt(_):
 
 def running_release(db, records=3):
     users = old_code(db)
-    users.build()
+    users.convert()
     for number in range(records):
         users.put(Old(number, f"e{number}", "Rome"))
     return users
@@ -143,6 +143,27 @@ class Lowering(Stripping):
         self.email = self.email.strip().lower()
 
 
+class Undeclared(WithValidator):
+    """Without the declaration, this class cannot read a record that its validator changes."""
+
+    __keep_stored__ = None
+
+
+class WithInit(Plain):
+    def __init__(self, **fields):
+        super().__init__(**fields | {"email": fields["email"].lower()})
+
+
+class KeepingB(Stripping):
+    def __post_init__(self):
+        self.email = self.email.replace("B", "b")
+
+
+class KeepingA(Stripping):
+    def __post_init__(self):
+        self.email = self.email.replace("A", "a")
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -150,7 +171,10 @@ class Lowering(Stripping):
         (Plain, WithAnnotation),
         (Plain, WithConstraint),
         (Plain, WithConfiguration),
+        (Plain, Undeclared),
+        (Plain, WithInit),
         (Stripping, Lowering),
+        (KeepingB, KeepingA),
     ],
 )
 def test_a_class_that_reads_a_field_differently_waits_for_the_migration(db, before, after):
@@ -188,9 +212,40 @@ def test_text_that_becomes_a_datetime_is_noticed_also_in_a_table_of_0_13(db, tex
     for refused in later.build, lambda: later.page("city+score"):
         with pytest.raises(IndexNotReady):
             refused()
+    assert new_code(db).count("city+score", text) == 1, "the running release goes on"
     later.migrate(lambda stored: stored | {"city": datetime(2026, 1, 1, tzinfo=UTC)})
     later.build()
     assert later.count("city+score", start=datetime(2025, 1, 1, tzinfo=UTC)) == 1
+
+
+def test_a_build_checks_an_index_that_another_class_has_finished_meanwhile(db):
+    @dataclass
+    class Other(New):
+        def __post_init__(self):
+            pass
+
+    def build_the_other(_):
+        new_code(db).build()
+
+    running_release(db)
+    recipes.table(db, "user", type=New, unique=["email"]).build()
+    other = recipes.table(db, "user", type=Other, unique=["email"], index=["plan"])
+    other.build(on_progress=build_the_other)
+    assert other.count("plan") == 3
+
+
+def test_a_new_index_keeps_no_entry_that_a_writer_with_an_old_mark_has_left(db, monkeypatch):
+    running = running_release(db, 0)
+    for _ in range(3):
+        running.put(Old(1, "a", "Rome"))
+    with monkeypatch.context() as patch:
+        patch.setattr(type(db), "delete_prefix", lambda *_: interrupt(0))
+        with pytest.raises(KeyboardInterrupt):
+            new_code(db).build()
+    running.put_many([Old(1, "b", "Oslo"), Old(2, "c", "Oslo")])  # this checks the definition
+    running.delete(1)
+    new_code(db).build()
+    assert_indexes_match(db)
 
 
 def test_a_build_with_nothing_to_do_takes_one_read(db, monkeypatch):

@@ -31,6 +31,7 @@ from kvstore.cluster.operations import (
     Failed,
     Found,
     Get,
+    Guarded,
     Incr,
     Operation,
     Put,
@@ -222,10 +223,13 @@ class TableGuard:
             if pending.results[at] is not None:  # it has timed out
                 continue
             op = pending.request.ops[at]
-            if isinstance(op, Get):
-                self._tasks.start(self._answer_once_known(name, ticket, result), "table guard")
-            elif indexes is None:
-                self._router.release(ticket, result if isinstance(result, Failed) else None)
+            if indexes is None:
+                is_final = isinstance(op, Get) or isinstance(result, Failed)
+                self._router.release(ticket, result if is_final else None)
+            elif isinstance(op, Get):
+                assert isinstance(result, Found)
+                answer = self._answer_once_known(name, ticket, Guarded(result.record))
+                self._tasks.start(answer, "table guard")
             elif type(op) is Delete and _is_dropped(name, op.key, indexes):
                 self._router.release(ticket, None, is_cleared=True)
             else:
@@ -315,14 +319,14 @@ def _refusal(name: bytes, op: Operation) -> Failed:
     key = next(key for key in keys if name in possible_owners(key))
     table = name.decode(errors="replace")
     advice = (
-        "Use the table's `put`, `put_many` or `delete`, or the command `kvstore put KEY --json` or"
+        "`put`, `put_many` or `delete`, or the command `kvstore put KEY --json` or"
         " `kvstore delete KEY`"
         if key.startswith(name + b":")
-        else f"Use the table's `build`, `repair` or `drop`, or delete the prefix {table + '.'!r}"
-        " to end the table"
+        else "`build`, `repair` or `drop`"
     )
     detail = (
         f"{key[:80].decode(errors='replace')!r} belongs to the table {table!r}, whose indexes this"
-        f" write would bypass; nothing was written. {advice}"
+        f" write would bypass; nothing was written. Use the table's {advice}. To end the table and"
+        f" make its records plain keys, delete the prefix {table + '.'!r}"
     )
     return Failed(Code.BAD_REQUEST, detail, reason=IN_TABLE + table)

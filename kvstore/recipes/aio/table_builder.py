@@ -12,6 +12,7 @@ import secrets
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ from kvstore.client.lowlevel import (
     text_key,
     value_of,
 )
-from kvstore.cluster.operations import Absent, Delete, Found, Get
+from kvstore.cluster.operations import Absent, Delete, Found, Get, Guarded
 from kvstore.cluster.records import expires_at_ms
 from kvstore.common.table_keys import DEFINITION, is_definition, possible_owners
 from kvstore.errors import AuthError, BadRequest, CorruptValue
@@ -43,7 +44,11 @@ from kvstore.values.codec import check_key, pack_value
 PROBLEMS_MAX: Final = 1_000
 """How many records an error lists, so that memory stays bounded."""
 
+_BUILDS_MAX: Final = 3
 _TELL_ALL_S: Final = 1.0
+
+_READ_ONLY: Final = (AuthError, BadRequest)
+"""The errors of a write with a token that may only read, and of a write to an opened backup."""
 
 type Redefinition = Callable[[Definition | None], Definition | None]
 
@@ -87,43 +92,46 @@ class AsyncTableBuilder:
 
     async def build(self, schema: Schema, *, converts: bool = False) -> None:
         """Make the declared indexes usable. With `converts`, give the table today's format."""
-        definition = await self._guard()
-        is_new = definition is None
-        if definition is None:
-            has_records = await self._check_alone()
-            # 0.13 stores no definition for a table without indexes, and may still be using it.
-            definition = Definition(1 if has_records and not (schema.specs or converts) else FORMAT)
+        for _ in range(_BUILDS_MAX):  # another class may finish an index that this one waits for
+            await self._build(schema, converts=converts)
+            if all(schema.usable(name, self._writer.last) for name in schema.specs):
+                return
+        for name in schema.specs:
+            schema.require(name, self._writer.last)
+
+    async def _build(self, schema: Schema, *, converts: bool) -> None:
+        stored = await self._guard()
+        if stored is None:
+            await self._check_alone()
+        # 0.13 stores no definition for a table without indexes, and may still be using it.
+        definition = stored or Definition(FORMAT if schema.specs else 1)
         ready = [index for name in schema.specs if (index := schema.ready(name, definition))]
-        unchecked = [index for index in ready if not schema.has_checked(index)]
-        if unchecked:
+        if unchecked := [index for index in ready if not schema.has_checked(index)]:
             await self._check_reading(schema, unchecked)
         needs_indexes = converts or len(ready) < len(schema.specs)
-        try:
-            if is_new or needs_indexes:
+        added = None
+        with suppress(*(() if needs_indexes else _READ_ONLY)):
+            if stored is None or needs_indexes:
                 added = await self._redefine(
-                    lambda stored: _with_new(stored or definition, schema, converts=converts)
+                    lambda now: _with_new(now or definition, schema, converts=converts)
                 )
-                await self._complete(schema, added, unchecked, is_new=is_new, converts=converts)
-            elif unchecked or definition.key != schema.key_column.stored_name:
-                await self._guard(tells_all=True)
-                await self._redefine(lambda stored: stored and schema.noted(stored, unchecked))
+            elif schema.noted(stored, ready) != stored:
+                await self._redefine(lambda now: now and schema.noted(now, ready))
+        if added is not None:
+            await self._complete(schema, added, ready, is_new=stored is None, converts=converts)
+        with suppress(*_READ_ONLY):
             await self._delete_dropped()
-        except AuthError:
-            if needs_indexes:
-                raise
-            schema.checked_alone |= {index.prefix for index in unchecked}  # it may only read
 
     async def _complete(
         self,
         schema: Schema,
-        added: Definition | None,
+        added: Definition,
         checked: Sequence[Index],
         *,
         is_new: bool,
         converts: bool,
     ) -> None:
         """Fill the indexes that a build has added, and make all of them ready, or none."""
-        assert added is not None
         filled = [
             index
             for index in added.indexes
@@ -133,16 +141,16 @@ class AsyncTableBuilder:
                 or (converts and _original_of(index, added))
             )
         ]
-        await self._guard(tells_all=True)
+        await self._guard()
         try:
             if is_new:  # again, because another table may have been created at the same time
                 await self._check_alone()
             await self._delete_marks()
+            for index in filled:  # until now, a write by a mark could leave another's entry behind
+                await self._prune(AsyncBatches(self._client, None), index.prefix)
             _, problems = await self._fill(filled)
             problems.raise_if_any(schema.name)
-            await self._redefine(
-                lambda stored: schema.noted(_ready(stored, filled), [*filled, *checked])
-            )
+            await self._redefine(lambda now: schema.noted(_ready(now, filled), [*filled, *checked]))
         except BadRequest, IndexNotReady:
             await self._redefine(partial(_without_unready, {index.prefix for index in filled}))
             await self._delete_dropped()
@@ -157,9 +165,7 @@ class AsyncTableBuilder:
         layout = self._layout
         definition = await self._guard()
         await self._delete_marks()
-        changed = 0
-        async for count in self._batches.run(f"{layout.name}.index:", self._prune, keys_each=2):
-            changed += count
+        changed = await self._prune(self._batches, f"{layout.name}.index:")
         indexes = [
             index
             for index in (definition.indexes if definition else ())
@@ -189,25 +195,28 @@ class AsyncTableBuilder:
         await self._redefine(drop)
         await self._delete_dropped()
 
-    async def restore(self, saved: Definition, *, is_complete: bool, was_guarded: bool) -> bool:
-        """Store a definition from a backup unless there is one; return whether it was stored.
+    async def restore(
+        self, saved: Definition | None, *, is_complete: bool, was_bypassed: bool
+    ) -> bool:
+        """Make the indexes right after a restore; return whether the saved definition was stored.
 
         Args:
-            saved: The definition. The table's other keys have been written.
-            is_complete: Whether these are from one snapshot, and the store had none of them. The
-                indexes are then right as they are.
-            was_guarded: Whether the nodes have refused plain writes to the table.
+            saved: The definition in the backup, which is stored unless there is one.
+            is_complete: Whether the table's other keys are from one snapshot, and the store had
+                none of them. The saved indexes are then right as they are.
+            was_bypassed: Whether a plain write to the table's keys has been stored.
 
         Raises:
             IndexNotReady: some records cannot be indexed.
         """
-        is_new = await self._guard() is None
-        is_right = is_complete and not was_guarded if is_new else was_guarded
-        trusted = {index.prefix for index in saved.indexes if index.ready}
-        if is_new:
+        stored = await self._guard()
+        is_new = stored is None and saved is not None
+        is_right = is_complete if is_new else not was_bypassed
+        if stored is None and saved is not None:
             indexes = tuple(i._replace(ready=i.ready and is_right) for i in saved.indexes)
-            await self._redefine(lambda stored: stored or replace(saved, indexes=indexes))
-        stored = await self._guard(tells_all=True)
+            await self._redefine(lambda now: now or replace(saved, indexes=indexes))
+            stored = await self._guard()
+        trusted = {index.prefix for index in (saved.indexes if saved else ()) if index.ready}
         is_unfinished = stored and any(not i.ready and i.prefix in trusted for i in stored.indexes)
         if is_unfinished or not is_right:
             await self.repair(trusted)
@@ -215,13 +224,17 @@ class AsyncTableBuilder:
             await self._delete_marks()
         return is_new
 
+    async def end(self) -> None:
+        """Delete the definition and the marks, so that the table's keys are plain ones."""
+        await self._client.delete(self._layout.definition_key)
+        await self._delete_marks()
+
     # -- the definition ----------------------------------------------------------------------
 
-    async def _guard(self, *, tells_all: bool = False) -> Definition | None:
+    async def _guard(self) -> Definition | None:
         """Read the definition. If it exists, the nodes guard the table when this returns."""
         key = self._layout.definition_key
-        stored = await async_run_flow(self._client, _guarded_definition, key, tells_all=tells_all)
-        return self._writer.unpack(stored)
+        return self._writer.unpack(await async_run_flow(self._client, _guarded_definition, key))
 
     async def _redefine(self, change: Redefinition) -> Definition | None:
         """Replace the definition by ``change(definition)``, and return the result."""
@@ -255,25 +268,22 @@ class AsyncTableBuilder:
 
         await self._redefine(forget)
 
-    async def _check_alone(self) -> bool:
-        """Refuse a new table that would overlap another one; return whether it has records."""
+    async def _check_alone(self) -> None:
+        """Raise `BadRequest` if a new table would overlap another table, or block other keys."""
         layout = self._layout
         name = layout.name.encode()
         suspects = {owner + DEFINITION for owner in possible_owners(name + b":")} - {
             name + DEFINITION
         }
-        has_records = False
         for prefix in layout.prefix, f"{layout.name}.index":
             walk = await async_run_flow(self._client, _walk, prefix, values=False)
             while not walk.ended:
                 keys, _ = await async_run_flow(self._client, _next_page, walk)
                 suspects.update(key for key in keys if key.endswith(DEFINITION))
-                if prefix == layout.prefix and keys:
-                    has_records = True
+                if prefix == layout.prefix:
                     suspects.update([key for key in keys if b":" in key[len(name) + 1 :]][:1])
         for key in sorted(suspects, key=lambda key: not key.endswith(DEFINITION)):
             await self._check_other(key)
-        return has_records
 
     async def _check_other(self, key: bytes) -> None:
         name = self._layout.name.encode()
@@ -299,31 +309,31 @@ class AsyncTableBuilder:
     async def _check_reading(self, schema: Schema, indexes: list[Index]) -> None:
         """Raise `IndexNotReady` unless a class reads all records as these indexes hold them."""
         problems = _Problems()
-        fill = partial(self._fill_batch, {index.prefix for index in indexes})
-        size = batch_size(1 + len(indexes))
         walk = await async_run_flow(self._client, _walk, schema.prefix, values=True)
         while not walk.ended:
             keys, records = await async_run_flow(self._client, _next_page, walk)
-            expiring = []
-            for key, record in zip(map(text_key, keys), records, strict=True):
-                if isinstance(key, str):
-                    with suppress(CorruptValue):
-                        for index, error in schema.misread(
-                            key, value_of(record, key), indexes
-                        ).items():
-                            problems.add(Misfit(index, key, error))
-                    if expires_at_ms(record):  # 0.13 gave its entries no expiry
-                        expiring.append(key)
-            for at in range(0, len(expiring), size):
-                async for _ in AsyncBatches(self._client, None).run_on(
-                    expiring[at : at + size], fill
-                ):
-                    pass
+            pairs = zip(map(text_key, keys), records, strict=True)
+            page = {key: record for key, record in pairs if isinstance(key, str)}
+            for key, record in page.items():
+                with suppress(CorruptValue):
+                    for index, error in schema.misread(key, value_of(record, key), indexes).items():
+                        problems.add(Misfit(index, key, error))
+            if expiring := [key for key, record in page.items() if expires_at_ms(record)]:
+                await self._copy_expiries(expiring, [i for i in indexes if i.readers is None])
             await self._batches.report(len(keys))
-        if problems.prefixes:
-            with suppress(AuthError):
-                await self._redefine(partial(_closed_to_unchecked, problems.prefixes))
+        for index in indexes:
+            schema.remember_check(index, has_passed=index.prefix not in problems.prefixes)
         problems.raise_if_any(schema.name)
+
+    async def _copy_expiries(self, keys: list[str], indexes: list[Index]) -> None:
+        """Give the entries in indexes of 0.13 the expiry of their records."""
+        fill = partial(self._fill_batch, {index.prefix for index in indexes})
+        with suppress(*_READ_ONLY):
+            for some in batched(
+                keys if indexes else (), batch_size(1 + len(indexes)), strict=False
+            ):
+                async for _ in AsyncBatches(self._client, None).run_on([*some], fill):
+                    pass
 
     async def _fill(self, indexes: Sequence[Index]) -> tuple[int, _Problems]:
         """Add the missing entries of these indexes, and return their number."""
@@ -373,8 +383,14 @@ class AsyncTableBuilder:
             misfits += plan.misfits
         return added, misfits
 
-    async def _prune(self, tx: AsyncTransaction, batch: list[str]) -> int:
-        """Delete those of these entries that no record has, and return their number."""
+    async def _prune(self, batches: AsyncBatches, prefix: str) -> int:
+        """Delete the entries with this prefix that no record has, and return their number."""
+        deleted = 0
+        async for count in batches.run(prefix, self._prune_batch, keys_each=2):
+            deleted += count
+        return deleted
+
+    async def _prune_batch(self, tx: AsyncTransaction, batch: list[str]) -> int:
         layout = self._layout
         holders = await tx.get_many(batch)
         ids = [holder for holder in holders.values() if isinstance(holder, str)]
@@ -458,31 +474,16 @@ def _without_unready(prefixes: set[str], stored: Definition | None) -> Definitio
     return stored.without(dict.fromkeys(failed, "another build has failed"))
 
 
-def _closed_to_unchecked(prefixes: set[str], stored: Definition | None) -> Definition | None:
-    """Let only checked classes use these indexes. One from 0.13 has been open to all."""
-    if stored is None:
-        return None
-    indexes = (
-        index._replace(readers=index.readers or ()) if index.prefix in prefixes else index
-        for index in stored.indexes
-    )
-    return replace(stored, indexes=tuple(indexes))
-
-
-def _guarded_definition(
-    core: ClientCore, deadline: float, key: str, *, tells_all: bool
-) -> Flow[Any]:
+def _guarded_definition(core: ClientCore, deadline: float, key: str) -> Flow[Any]:
     get = Get(check_key(key), guards_table=True)
-    if tells_all:  # during an upgrade, the node that answers below may guard nothing
-        timeout_s = deadline - core.now()
-        yield from core.tell_all(get, core.now() + min(_TELL_ALL_S, timeout_s))
-        deadline = core.now() + timeout_s
     outcome = yield from core.execute_one(get, get.key, deadline)
-    if isinstance(outcome, Found):
-        return value_of(outcome.record, key)
-    if not isinstance(outcome, Absent):
+    if isinstance(outcome, Absent):
+        return None
+    if not isinstance(outcome, Found | Guarded):
         refuse(outcome, f"get of {shown(key)}", reads=True)
-    return None
+    if isinstance(outcome, Found):  # from a node of 0.13, but others may have been upgraded
+        yield from core.tell_all(get, core.now() + _TELL_ALL_S)
+    return value_of(outcome.record, key)
 
 
 def _walk(core: ClientCore, deadline: float, prefix: str, *, values: bool) -> Flow[Walk]:

@@ -355,7 +355,7 @@ class TableWriter:
                 try:
                     new = unpack_value(bytes(write.value))
                     if definition:
-                        self._layout.check_by_definition(key, new, definition)
+                        self._layout.check_by_definition(key, old.get(key), new, definition)
                     changes[key] = Change(key, old.get(key), new, ttl_ms, ttl_ms != expiry)
                 except KVError as error:
                     errors[write.key] = error

@@ -11,7 +11,8 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache
 from hashlib import blake2b
-from types import NoneType
+from inspect import unwrap
+from types import CodeType, NoneType
 from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 from uuid import UUID
 
@@ -152,19 +153,17 @@ def refuse_expiring_types(kind: Any) -> None:
 def fingerprint(kind: Any, columns: Iterable[Column]) -> str:
     """Return a short text that changes if a class may have begun to read these fields differently.
 
-    It covers their types, and the names of the validators and of what these call. It is equal in
-    all processes that run the same code.
+    It covers their types and the code of the validators, but not of the functions that these call.
+    It is equal in all processes that run the same code on the same version of Python.
     """
     cls = class_of(kind)
     parts = []
     for column in columns:
         parts += [column.type_names, sorted(map(_described, _validators(kind, column.name)))]
-    parts.append([_described(getattr(cls, hook)) for hook in _HOOKS if _has_own(cls, hook)])
+    hooks = (*_HOOKS, "__init__") if getattr(cls, "__pydantic_custom_init__", False) else _HOOKS
+    bases = [vars(base) for base in cls.__mro__ if base.__module__ != "pydantic.main"]
+    parts.append([_described(base[hook]) for base in bases for hook in hooks if hook in base])
     return blake2b(repr(parts).encode(), digest_size=6).hexdigest()
-
-
-def _has_own(cls: type, hook: str) -> bool:
-    return any(hook in vars(base) for base in cls.__mro__ if base.__module__ != "pydantic.main")
 
 
 def _validators(kind: Any, name: str) -> Iterator[Any]:
@@ -191,14 +190,22 @@ def _validators(kind: Any, name: str) -> Iterator[Any]:
 
 
 def _described(validator: Any) -> str:
-    """Describe a function or a constraint by names alone: values may differ between processes."""
+    """Describe a function or a constraint, without values that may differ between processes."""
     if isinstance(validator, str):
         return validator
-    function = getattr(validator, "func", None) or getattr(validator, "validator", validator)
+    function = unwrap(
+        getattr(validator, "func", None) or getattr(validator, "validator", validator)
+    )
     name = getattr(function, "__name__", type(function).__name__)
-    used = getattr(getattr(function, "__code__", None), "co_names", ())
     options = [option for option in _TEXT_OPTIONS if getattr(validator, option, False) is True]
-    return " ".join([name, *sorted(used), *options])
+    return repr([name, options, _content(getattr(function, "__code__", None))])
+
+
+def _content(part: Any) -> Any:
+    """Return compiled code or a constant without its addresses, line numbers and order of sets."""
+    if isinstance(part, CodeType):
+        return part.co_code, part.co_names, [*map(_content, part.co_consts)]
+    return sorted(map(repr, part)) if isinstance(part, frozenset) else part
 
 
 def _annotations_in(kind: Any) -> Iterator[Any]:

@@ -25,7 +25,7 @@ class Definition(msgspec.Struct, frozen=True):
     key: str = ""
     """The field with the id. Empty until a `build` of 0.14 or later has succeeded."""
     types: dict[str, list[str]] = {}
-    """The types of that field and of the indexed ones, for writers without a class."""
+    """The types of that field and the indexed ones in the last `build`, for the shell."""
     dropped: dict[str, str] = {}
     """``INDEX:RANDOM`` of each removed index that may still have entries, with the reason."""
 

@@ -83,7 +83,7 @@ class Tables:
         """Start each role in a process of its own, and return their tasks."""
         tasks = []
         roles = [*[self._write] * WRITERS, self._build, self._audit]
-        for number, role in enumerate(roles, 300):
+        for number, role in enumerate(roles, 700):
             caller = self._world.new_caller(number, TIMEOUT_S, balanced=self._world.plan.balanced)
             tasks.append(caller.process.spawn(self._repeat(role, caller.client)))
         return tasks
