@@ -7,7 +7,8 @@ cluster would only show the loss of that batching. So each node brings its own c
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 from operator import sub
 from random import Random
 from statistics import median
@@ -15,7 +16,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from kvstore import keys, recipes
+from kvstore.client.lowlevel import state_of
+from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.indexed import SLOTS_MIN
+from kvstore.recipes.tables.marks import KnownMarks
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.speed.phases import VALUE
 
@@ -34,9 +39,25 @@ PREFIX: Final = "bench:"
 KEYS: Final = [f"{PREFIX}{number:06}" for number in range(10_000)]
 ACCOUNTS: Final = [f"account:{number}" for number in range(5_000)]
 
+_MARKS: Final = KnownMarks()
+
 START_S: Final = 0.01
 """The callers begin at random times within this one, so that they do not call in step."""
 WARM_UP_S: Final = 0.05
+
+
+@dataclass
+class Member:
+    """A record of the table."""
+
+    id: int
+    email: str
+    rank: int
+
+
+@cache
+def _table(client: AsyncClient) -> recipes.AsyncTable[Member]:
+    return recipes.table(client, "member", type=Member, unique=["email"], index=["rank"])
 
 
 @dataclass(frozen=True)
@@ -70,6 +91,16 @@ class Caller:
 
         await self.client.transact(pay)
 
+    async def update_record(self) -> None:
+        """Change the indexed field of a table's record."""
+        number = int(self.rng.choice(self.accounts).partition(":")[2])
+        await _table(self.client).update(number, lambda old: replace(old, rank=old.rank + 1))
+
+    async def insert_record(self) -> None:
+        """Add a record to a table with a unique and a sorted index."""
+        number = len(ACCOUNTS) + self.rng.getrandbits(62)
+        await _table(self.client).insert(Member(number, f"{number}@example.org", 0))
+
     async def sorted_page(self) -> None:
         """Read a sorted page that has been read before."""
         await _read_page(self.client, self.rng.randrange(PAGE_STARTS))
@@ -89,6 +120,8 @@ WITHOUT_INDEX: Final = (
     Workload("puts", Caller.put, callers_per_node=64),
     Workload("batches of puts", Caller.put_many, callers_per_node=2),
     Workload("transfers", Caller.transfer, callers_per_node=16),
+    Workload("inserts into a table", Caller.insert_record, callers_per_node=16),
+    Workload("updates in a table", Caller.update_record, callers_per_node=16),
 )
 WITH_INDEX: Final = (Workload("sorted pages", Caller.sorted_page, callers_per_node=2),)
 """These are measured apart from the others, with a ready ordered index if nodes would start one."""
@@ -170,14 +203,21 @@ async def store_keys(client: AsyncClient) -> None:
     """Store the keys that the workloads use, and do what only a cluster's first calls do."""
     await client.put_many(dict.fromkeys(KEYS, VALUE))
     await client.put_many(dict.fromkeys(ACCOUNTS, 0))
+    await _table(client).build()
+    await _table(client).put_many(Member(n, f"{n}@example.org", 0) for n in range(len(ACCOUNTS)))
+    ids = {slot_of(keys.join("member", n).encode(), SLOT_COUNT): n for n in range(len(ACCOUNTS))}
+    for _ in "create the marks", "learn them":
+        await asyncio.gather(*(_table(client).update(n, lambda old: old) for n in ids.values()))
+    _MARKS.update(state_of(client, KnownMarks))
     for start in range(0, PAGE_STARTS + PAGE_KEYS, PAGE_KEYS // 2):
         await _read_page(client, start)
 
 
 async def connect_to_all(client: AsyncClient, nodes: int) -> None:
-    """Read enough keys to open a connection to each node."""
+    """Connect to each node, and take the marks that a client's first writes would learn."""
     await client.get(KEYS[0])  # fetches the routing table
     await client.get_many(KEYS[: 12 * nodes])
+    state_of(client, KnownMarks).update(_MARKS)
 
 
 async def check_total(client: AsyncClient) -> None:

@@ -17,7 +17,7 @@ from tests.simulation.planted.other_layers import scan_repeats_the_last_key
 from tests.simulation.planted.registry import all_bugs
 from tests.simulation.plants import default_names, is_slip
 from tests.simulation.runtime.process_loop import Violation
-from tests.simulation.search.plan import draw_plan, draw_whole_plan
+from tests.simulation.search.plan import draw_plan, draw_whole_plan, with_tables
 from tests.simulation.search.shrink import Shrinker, kind_of, run, story
 from tests.simulation.search.world import World
 from tests.simulation.seeds import chunks
@@ -179,3 +179,24 @@ def shortened(plan: Plan) -> Plan:
     """Return only the beginning of a plan."""
     faults = tuple(fault for fault in plan.faults if fault.at < CHAOS_S)
     return replace(plan, chaos_seconds=CHAOS_S, round_seconds=3.0, faults=faults)
+
+
+def with_a_table_workload(seed):
+    return replace(
+        with_tables(seed, shortened(draw_whole_plan(seed)), share=1.0), chaos_seconds=12.0
+    )
+
+
+@pytest.mark.parametrize("seeds", chunks(20, size=1, quick=1))
+def test_invariants_hold_with_tables(seeds):
+    for seed in seeds:
+        world = World(seed, with_a_table_workload(seed))
+        world.run()
+        assert all(world.tables.counts[work] for work in ("writes", "audits", "builds"))
+
+
+@pytest.mark.long
+def test_a_planted_bug_in_the_marks_is_found(monkeypatch):
+    all_bugs()["marks_survive_a_build"].apply(monkeypatch)
+    faults = (run(seed, with_a_table_workload(seed))[1] for seed in range(PLANTED_SEEDS_MAX))
+    assert "table: the index" in next(filter(None, faults))
