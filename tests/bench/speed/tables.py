@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import inspect
 import random
 import statistics
 import subprocess
@@ -185,7 +185,7 @@ def cpu_ms(pids: list[int], call: Callable[[User], Any], users: list[User]) -> f
             await call(each)
 
     before_s = cpu_s(*pids) + time.process_time()
-    if asyncio.iscoroutinefunction(call):
+    if inspect.iscoroutinefunction(call):
         run_async(await_all())
     else:
         for each in users:
