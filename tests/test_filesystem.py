@@ -295,6 +295,14 @@ def test_text_comes_back(fs: KVFileSystem, encoding: str) -> None:
         assert file.read() == "ä\nb"
 
 
+def test_a_folder_is_read_with_all_its_files(fs: KVFileSystem) -> None:
+    files = {"data/a": b"1", "data/below/b": b"2"}
+    fs.pipe(files)
+    assert fs.cat("data", recursive=True) == files
+    with pytest.raises(FileNotFoundError):
+        fs.cat("absent", recursive=True)
+
+
 def test_a_transaction_shows_its_files_at_the_end(fs: KVFileSystem) -> None:
     large = os.urandom(9 * PART_BYTES)
     fs.pipe("old", b"old")
