@@ -13,6 +13,7 @@ from collections import defaultdict
 from contextlib import ExitStack, closing
 from functools import partial
 from importlib import import_module
+from importlib.util import find_spec
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final
 
@@ -121,12 +122,16 @@ def measure(directory: Path, count: int, mib: int, rounds: int) -> str:
             for name, our, their in zip(names, ours, theirs, strict=True):
                 times[name].append((_cpu_s_of(our, pids), _cpu_s_of(their, [])))
         shutil.rmtree(place)
+    if find_spec("torch"):
+        ranks = import_module("tests.bench.compare.saving_ranks")
+        saving = f"`Checkpoints.save` of {ranks.MB} MB from two DDP processes, to a local folder"
+        times[saving, "`dcp.save`"] = ranks.cpu_times(place, rounds)
     rows = []
     for (work, alternative), pairs in times.items():
         our_s, their_s = map(median, zip(*pairs, strict=True))
         ratio = median(our / their for our, their in pairs)
         rows.append([work, f"{our_s:.1f} s", f"{their_s:.1f} s, {alternative}", f"{ratio:.1f}"])
-    return table(["CPU time", "ringkv, three nodes", "local disk", "ratio"], rows)
+    return table(["CPU time", "ringkv", "local disk", "ratio"], rows)
 
 
 @click.command()

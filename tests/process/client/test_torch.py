@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -29,14 +30,14 @@ def kill(agent):
 
 
 @contextmanager
-def agent(cluster, log):
+def agent(cluster, log, name="torch-job"):
     """Run torchrun as on one machine of a job."""
     meeting = [f"--rdzv-endpoint={cluster.url.removeprefix('kv://')}", "--rdzv-backend=kvstore"]
     conf = "--rdzv-conf=last_call_timeout=5,keep_alive_interval=1,keep_alive_max_attempt=5"
-    options = [*meeting, conf, "--rdzv-id=test", "--local-addr=127.0.0.1", "--max-restarts=9"]
+    options = [*meeting, conf, f"--rdzv-id={name}", "--local-addr=127.0.0.1", "--max-restarts=9"]
     with log.open("wb") as output:
         process = subprocess.Popen(
-            [sys.executable, "-m", "torch.distributed.run", "--nnodes=1:2", *options, str(JOB)],
+            [sys.executable, "-m", "torch.distributed.run", "--nnodes=1:2", *options, JOB, name],
             env={**os.environ, "KVSTORE_URL": cluster.url},
             stdout=output,
             stderr=output,
@@ -55,12 +56,34 @@ def test_a_job_survives_the_machine_that_leads_it(cluster, tmp_path):
         wait_for(lambda: all("step 3\n" in log.read_text() for log in logs), "both work", 120)
         leader, other = (0, 1) if "rank 0" in logs[0].read_text() else (1, 0)
         kill(agents[leader])
+        wait_for(lambda: " of 1, from" in logs[other].read_text(), "it is alone", 120)
+        with kvstore.connect(cluster.url) as db:
+            db.put("torch-job/end", True)
         assert agents[other].wait(timeout=240) == 0, logs[other].read_text()
     said = logs[other].read_text()
     assert "rank 1 of 2, from step 0\n" in said
     assert "rank 0 of 1, from step " in said
     assert "rank 0 of 1, from step 0\n" not in said
     assert said.endswith("done\n")
+
+
+def test_a_job_that_grows_and_shrinks_draws_no_batch_twice(cluster, tmp_path):
+    """One process begins, a second joins, and the first goes away."""
+    logs = [tmp_path / "first", tmp_path / "second"]
+    with agent(cluster, logs[0], "grows") as first:
+        wait_for(lambda: "step 3\n" in logs[0].read_text(), "it works alone", 120)
+        with agent(cluster, logs[1], "grows") as second:
+            wait_for(lambda: logs[1].read_text().count("drew") > 3, "both work", 120)
+            kill(first)
+            wait_for(lambda: " of 1, from" in logs[1].read_text(), "it is alone", 120)
+            with kvstore.connect(cluster.url) as db:
+                db.put("grows/end", True)
+            assert second.wait(timeout=120) == 0, logs[1].read_text()
+    said = "".join(log.read_text() for log in logs)
+    assert said.count("from step 0\n") == 1
+    drawn = set(re.findall(r"rank (\d) drew (\d+) for step (\d+)", said))
+    assert {rank for rank, _, _ in drawn} == {"0", "1"}
+    assert len({batch for _, batch, _ in drawn}) == len(drawn)
 
 
 def test_the_store_of_a_job_behaves_as_that_of_pytorch(cluster):
