@@ -11,10 +11,11 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch.distributed.checkpoint.stateful import Stateful
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from kvstore.errors import BadRequest
-from kvstore.torch.outlines import Classes, Nodes, Outline, Path, name_of
+from kvstore.torch.outlines import Classes, Nodes, Outline, Path, name_of, optimizers_in
 
 PARTLY_RESTORED: Final = "The state is partly restored: load it again, or build it anew."
 
@@ -70,36 +71,51 @@ def classes_of(state: dict[str, Any]) -> Classes:
 
 
 def _class_name(value: object) -> str:
-    parts = getattr(value, "_schedulers", ()) if isinstance(value, LRScheduler) else ()
-    return type(value).__name__ + (f"({', '.join(map(_class_name, parts))})" if parts else "")
+    parts = ", ".join(map(_class_name, _wrapped(value)))
+    return type(value).__name__ + (f"({parts})" if parts else "")
+
+
+def _wrapped(value: object) -> list[object]:
+    """Return the optimizers and schedulers inside a wrapper, or a chain of schedulers."""
+    if isinstance(value, torch.nn.Module):
+        return []
+    if isinstance(value, LRScheduler):
+        return getattr(value, "_schedulers", [])
+    kinds = Optimizer if isinstance(value, Optimizer) else Optimizer | LRScheduler
+    attributes = getattr(value, "__dict__", {}).values()
+    return [each for each in attributes if isinstance(each, kinds) and each is not value]
 
 
 def check_class(
     path: Path, value: object, saved_name: str | None, saved: Outline, wanted: Outline
 ) -> None:
-    """Refuse the state of another kind of scheduler or optimizer, which would accept any state.
+    """Refuse a state that another class has saved with other keys. Only a model would notice.
 
-    A class may be renamed, or may get a new option. `saved_name` is None if 0.13 or 0.12 has saved.
+    So a class may be renamed, or get a new option. `saved_name` is None if 0.13 or 0.12 has saved.
     """
-    if not isinstance(value, LRScheduler | torch.optim.Optimizer) or saved_name == _class_name(
-        value
-    ):
+    if isinstance(value, torch.nn.Module) or saved_name == _class_name(value):
         return
-    options = path if isinstance(value, LRScheduler) else (*path, "param_groups")
-    saved_keys, keys = (
-        {p for p in each if p[: len(options)] == options} for each in (saved, wanted)
-    )
+    saved_keys, keys = _fixed_keys(path, saved), _fixed_keys(path, wanted)
     missing, unknown = keys - saved_keys, saved_keys - keys
-    if isinstance(value, LRScheduler):
-        is_other = missing or (unknown and saved_name is not None)
+    is_of_training = isinstance(value, Optimizer | LRScheduler) or _wrapped(value)
+    if saved_name is None:
+        is_other = is_of_training and missing and (unknown or not isinstance(value, Optimizer))
     else:
-        is_other = missing and unknown
+        is_other = missing or (unknown and is_of_training)
     if is_other:
         raise BadRequest(
             f"the checkpoint has {name_of(path)!r} from {saved_name or 'another class'}, and not"
             f" from {_class_name(value)}: they differ in {min(map(name_of, missing or unknown))!r}."
-            " Use the class that was saved, or leave it out"
+            " Use the class that was saved, or put an empty dict there to get the state dict"
         )
+
+
+def _fixed_keys(path: Path, outline: Outline) -> set[Path]:
+    """Return the paths in an object's state, except those that an optimizer adds in its steps."""
+    keys = {each for each in outline if each[: len(path)] == path}
+    for optimizer in optimizers_in({each: outline[each] for each in keys}):
+        keys = {each for each in keys if each[: len(optimizer) + 1] != (*optimizer, "state")}
+    return keys
 
 
 def restore_generator(present: Any, loaded: Any) -> bool:
@@ -149,6 +165,8 @@ def _overwritten(present: Any, loaded: Any, used: set[int]) -> Any:
         used.add(id(mapping))
         if isinstance(mapping, dict):
             mapping.clear()  # the order of the keys is restored too
+        for key in [key for key in mapping if key not in items]:
+            del mapping[key]
         for key, value in items.items():
             mapping[key] = value
         return mapping
