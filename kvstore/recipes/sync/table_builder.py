@@ -32,7 +32,7 @@ from kvstore.client.lowlevel import (
 from kvstore.cluster.operations import Absent, Delete, Found, Get, Guarded
 from kvstore.cluster.records import expires_at_ms
 from kvstore.common.table_keys import DEFINITION, is_definition, possible_owners
-from kvstore.errors import AuthError, BadRequest, CorruptValue
+from kvstore.errors import AuthError, BadRequest, CorruptValue, InTable
 from kvstore.recipes.errors import IndexNotReady
 from kvstore.recipes.sync.batches import Batches, batch_size
 from kvstore.recipes.sync.table_writer import Change, Misfit, TableWriter
@@ -111,13 +111,16 @@ class TableBuilder:
             self._check_reading(schema, unchecked)
         needs_indexes = converts or len(ready) < len(schema.specs)
         added = None
-        with suppress(*(() if needs_indexes else _READ_ONLY)):
+        try:
             if stored is None or needs_indexes:
                 added = self._redefine(
                     lambda now: _with_new(now or definition, schema, converts=converts)
                 )
             elif schema.noted(stored, ready) != stored:
                 self._redefine(lambda now: now and schema.noted(now, ready))
+        except _READ_ONLY as error:
+            if needs_indexes or isinstance(error, InTable):  # the latter: inside another table
+                raise
         if added is not None:
             self._complete(schema, added, ready, is_new=stored is None, converts=converts)
         with suppress(*_READ_ONLY):
@@ -288,8 +291,10 @@ class TableBuilder:
         name = self._layout.name.encode()
         other = key.removesuffix(DEFINITION)
         stored = None
-        with suppress(AuthError):  # the nodes refuse a table inside one that this token cannot read
-            stored = self._client.get(key) if key != other else None
+        # A count leaves out what the token may not read, where a get would be audited as refused.
+        # The nodes refuse a table inside such a one.
+        if key != other and self._client.count(other, start=key, stop=key + b"\0"):
+            stored = self._client.get(key)
         is_inside = name in possible_owners(other + b":") or other in possible_owners(name + b":")
         if is_inside and isinstance(stored, dict) and is_definition(key, pack_value(stored)):
             raise BadRequest(
