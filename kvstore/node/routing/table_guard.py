@@ -46,6 +46,7 @@ from kvstore.common.table_keys import (
     ENTRIES,
     IN_TABLE,
     entry_prefixes,
+    own_prefixes,
     possible_owners,
 )
 from kvstore.node.dependencies import Dependencies
@@ -155,7 +156,7 @@ class TableGuard:
             return None
         written = [write for write in batch.writes if type(write) is not Check]
         for name in existing:
-            own = name + b":", name + ENTRIES, name + DEFINITION
+            own = own_prefixes(name)
             others = [write for write in written if not write.key.startswith(own)]
             if len(others) < len(written) and name not in self._names:
                 self._read_soon(name)
@@ -305,7 +306,7 @@ class TableGuard:
 
 
 def _heads_of(name: bytes) -> set[bytes]:
-    return {(name + end).partition(b":")[0] for end in (b":", ENTRIES, DEFINITION)}
+    return {prefix.partition(b":")[0] for prefix in own_prefixes(name)}
 
 
 def _is_dropped(name: bytes, key: bytes, indexes: tuple[bytes, ...]) -> bool:
