@@ -138,8 +138,7 @@ class AsyncCache:
             - The cached result.
             - `_NO_RESULT`, if this caller must run the function itself.
             - A `Call` with a different cache key, to look up instead. This happens if the cached
-              result is valid only for another way of passing the same arguments, such as ``f(1)``
-              instead of ``f(x=1)``. `Call.fallback` explains why.
+              result is for another `Call.spelling`.
         """
         begun = boot_time()
         while True:
@@ -148,8 +147,6 @@ class AsyncCache:
             stored = _value(entry)
             if entry is not None and "result" in stored:
                 if call.spelling not in ("", stored.get("spelling", call.spelling)):
-                    # The stored result is for the same arguments passed in another way (by position
-                    # or by name), so this call uses a fallback key.
                     return call.fallback(entry.version)
                 with suppress(WrongType):  # of another release of the program: it is replaced
                     return self._results.load(stored, call.key)
