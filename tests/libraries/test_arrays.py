@@ -142,6 +142,7 @@ def test_arrays_that_would_not_come_back_are_refused(np, db):
         {"dtype": [7]},
         {"shape": [-1]},
         {"shape": [2]},
+        {"shape": [1] * 65},
         {"shape": [0, 2**63], "data": b""},
         {"data": "12345678"},
         {"mask": b"\1"},
@@ -151,6 +152,12 @@ def test_arrays_that_would_not_come_back_are_refused(np, db):
 def test_a_map_that_is_not_an_array_is_refused(np, db, change):
     db.put("key", {"dtype": "<f8", "shape": [1], "data": bytes(8)} | change)
     with pytest.raises(kvstore.WrongType):
+        db.get("key", type=np.ndarray)
+
+
+def test_a_long_shape_is_refused_before_its_size_is_computed(np, db):
+    db.put("key", {"dtype": "<f4", "shape": [2**63 - 1] * 1_000, "data": b""})
+    with pytest.raises(kvstore.WrongType, match="Expected a shape"):
         db.get("key", type=np.ndarray)
 
 

@@ -4,6 +4,7 @@ import pytest
 
 LISTED = {
     "`make check PARTS=redis-jobs` runs this",
+    "it needs Python 3.15",  # `.ci/newest` runs these
 }
 
 

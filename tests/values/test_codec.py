@@ -7,6 +7,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -318,3 +319,10 @@ def test_versions_have_one_text_each(round_: int, node: int, sequence: int) -> N
 def test_a_broken_version_is_refused(text: Any) -> None:
     with pytest.raises(BadRequest, match="not a version"):
         version_from_text(text)
+
+
+@pytest.mark.parametrize("pack", [pack_value, lambda value: pack_values([1, value])])
+@pytest.mark.parametrize("seconds", [-62_135_596_801, 253_402_300_800, 2**62])
+def test_a_time_that_no_read_could_decode_is_refused(pack, seconds):
+    with pytest.raises(BadRequest, match="could not be read back"):
+        pack(msgpack.Timestamp(seconds))

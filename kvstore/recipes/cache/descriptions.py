@@ -8,7 +8,6 @@ its type, and the user of the description decides what follows from that.
 
 from __future__ import annotations
 
-import dataclasses
 import re
 import sys
 from collections import OrderedDict, deque
@@ -27,7 +26,7 @@ from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
 from kvstore.values.typed.arrays import array_form, array_refusal, is_ndarray
-from kvstore.values.typed.classes import is_pydantic
+from kvstore.values.typed.classes import DICTS, current_names, is_record
 
 _PLAIN: Final = frozenset({type(None), bool, float, str, bytes})
 
@@ -140,11 +139,10 @@ class Description:
         A collection is described item by item. Return None if the value is neither a collection nor
         a known scalar type, such as a number or a date.
         """
-        if isinstance(value, dict | MappingProxyType):
-            if isinstance(value, OrderedDict | MappingProxyType):
-                items = list(value.items())
-            else:  # the `items` of a multi-dict have only one value for each name
-                items = list(dict.items(value))
+        if isinstance(value, (*DICTS, MappingProxyType)):
+            # The `items` of a multi-dict have only one value for each name.
+            is_multi = isinstance(value, dict) and not isinstance(value, OrderedDict)
+            items = list(dict.items(value) if is_multi else value.items())  # type: ignore[arg-type, attr-defined]
             return [f"{self.of(key)}:{self.of(item)}" for key, item in items]
         if isinstance(value, set | frozenset):
             return sorted(map(self.of, value))
@@ -261,22 +259,10 @@ def _slots(classes: tuple[type, ...]) -> list[tuple[str, MemberDescriptorType]]:
     ]
 
 
-def field_names(value: Any) -> list[str] | None:
-    """Return the field names of a dataclass, Pydantic, attrs or msgspec instance, or else None."""
-    kind = type(value)
-    if dataclasses.is_dataclass(kind):
-        return [field.name for field in dataclasses.fields(kind)]
-    if is_pydantic(kind):
-        return list(value.__pydantic_fields__)
-    if hasattr(kind, "__attrs_attrs__"):
-        return [field.name for field in value.__attrs_attrs__]
-    return list(value.__struct_fields__) if hasattr(kind, "__struct_fields__") else None
-
-
 def _fields(value: Any) -> dict[str, Any] | None:
-    names = field_names(value)
-    if names is None:
+    if not is_record(type(value)):
         return None
+    names = current_names(type(value))
     if hasattr(type(value), "model_fields_set"):  # `getattr` would warn of deprecated fields
         declared = {name: vars(value)[name] for name in names if name in vars(value)}
         others = ("__pydantic_extra__", "__pydantic_private__")

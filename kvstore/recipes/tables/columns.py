@@ -23,7 +23,6 @@ from kvstore.values.codec import pack_value, unpack_value
 from kvstore.values.typed.classes import (
     bare,
     class_of,
-    constant_default,
     fields_of,
     is_pydantic,
     is_union,
@@ -234,7 +233,7 @@ def _column(kind: Any, name: str, allowed: frozenset[Any], role: str) -> Column:
         )
     column = Column(name, field.stored_name, NONE, members, converter_of(Union[members]))  # noqa: UP007
     with suppress(BadRequest):  # such as `msgspec.UNSET`
-        column = column._replace(default=column.encode(constant_default(kind, field)))
+        column = column._replace(default=column.encode(field.constant))
     return column
 
 

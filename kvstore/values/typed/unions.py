@@ -15,6 +15,7 @@ from kvstore.values.typed.classes import (
     has_fields,
     is_choice,
     is_record,
+    items_of,
     kept_names,
     known_names,
     outer_parts,
@@ -112,9 +113,7 @@ def has_tags(kind: Any, stored: dict[str, Any]) -> bool:
 
 def has_record(value: Any) -> bool:
     """Return whether a value is a record, or a container with one."""
-    if isinstance(value, dict | list | tuple | set | frozenset):
-        return any(map(has_record, value.values() if isinstance(value, dict) else value))
-    return is_record(type(value))
+    return is_record(type(value)) or any(map(has_record, items_of(value)))
 
 
 def only(fits: list[Any]) -> Any:

@@ -14,6 +14,7 @@ from kvstore.values.typed.classes import (
     bare,
     by_name,
     class_of,
+    excluded_names,
     fields_of,
     has_fields,
     is_array,
@@ -29,12 +30,10 @@ Detector = Callable[[list[Any]], bool]
 """Takes stored forms of one annotation, and returns whether any has a field that a class lacks."""
 
 
-def detector(kind: Any, *, is_quick: bool) -> Detector | None:
+def detector(kind: Any) -> Detector | None:
     """Return the detector for an annotation; None if it has no class with fields.
 
     Every read runs this, so it handles all items of a list at once, in loops that are written in C.
-    A quick detector assumes that the forms have the shape of the annotation. If a hook has accepted
-    another shape, it may wrongly return True, or raise `TypeError`.
     """
     kind = bare(kind)
     if not any(map(has_fields, walk(kind))):
@@ -42,41 +41,41 @@ def detector(kind: Any, *, is_quick: bool) -> Detector | None:
     if is_union(kind):
         members = [bare(one) for one in get_args(kind) if one is not type(None)]
         if len(members) > 1:
-            return _union_detector(members, is_quick=is_quick)
-        present = _lazy(members[0], is_quick=is_quick)
+            return _union_detector(members)
+        present = _lazy(members[0])
         return lambda forms: present([*filter(None, forms)])
     if is_root_model(kind):
-        return _lazy(fields_of(kind)[0].kind, is_quick=is_quick)
+        return _lazy(fields_of(kind)[0].kind)
     cls = class_of(kind)
     if has_fields(kind):
         is_map = not is_array(cls)
-        detect = _fields_detector(kind, is_quick=is_quick)
+        detect = _fields_detector(kind)
     else:
         is_map = isinstance(cls, type) and issubclass(cls, Mapping)
-        detect = _items_detector(kind, is_map=is_map, is_quick=is_quick)
-    if is_quick:
-        return detect
-    shape = dict if is_map else list
+        detect = _items_detector(kind, is_map=is_map)
+    shape = dict if is_map else list  # a hook may accept another one
     return lambda forms: detect([form for form in forms if type(form) is shape])
 
 
-def _lazy(kind: Any, *, is_quick: bool) -> Detector:
+def _lazy(kind: Any) -> Detector:
     """Build a detector on first use, so that types can be recursive."""
-    built = cache(lambda: detector(kind, is_quick=is_quick) or (lambda _: False))
+    built = cache(lambda: detector(kind) or (lambda _: False))
     return lambda forms: bool(forms) and built()(forms)
 
 
-def _fields_detector(kind: Any, *, is_quick: bool) -> Detector:
-    names = frozenset(known_names(kind))
+def _fields_detector(kind: Any) -> Detector:
+    excluded = excluded_names(class_of(kind))  # a write must not erase these either
+    names = frozenset(known_names(kind)) - excluded
     nested = [
-        (one.stored_name, _lazy(one.kind, is_quick=is_quick))
+        (one.stored_name, _lazy(one.kind))
         for one in fields_of(kind)
         if any(map(has_fields, walk(one.kind)))
     ]
     is_open = allows_extra(kind)
 
     def detect(forms: list[Any]) -> bool:
-        if not (is_open or names.issuperset(forms[0] if len(forms) == 1 else set().union(*forms))):
+        keys = forms[0] if len(forms) == 1 else set().union(*forms)
+        if not (excluded.isdisjoint(keys) if is_open else names.issuperset(keys)):
             return True
         for name, inner in nested:
             if inner([*filter(None, map(dict.get, forms, repeat(name)))]):
@@ -91,24 +90,24 @@ def _fields_detector(kind: Any, *, is_quick: bool) -> Detector:
     return detect_in_arrays if is_array(class_of(kind)) else detect
 
 
-def _items_detector(kind: Any, *, is_map: bool, is_quick: bool) -> Detector:
+def _items_detector(kind: Any, *, is_map: bool) -> Detector:
     arguments = get_args(kind)
     if class_of(kind) is tuple and ... not in arguments:
-        parts = [_lazy(part, is_quick=is_quick) for part in arguments]
+        parts = [_lazy(part) for part in arguments]
         return lambda forms: any(map(call, parts, map(list, zip(*forms, strict=False))))
-    inner = _lazy(arguments[-1 if is_map else 0], is_quick=is_quick)
+    inner = _lazy(arguments[-1 if is_map else 0])
     if is_map:
         return lambda forms: inner([*chain.from_iterable(map(dict.values, forms))])
     return lambda forms: inner(forms[0] if len(forms) == 1 else [*chain.from_iterable(forms)])
 
 
-def _union_detector(members: list[Any], *, is_quick: bool) -> Detector:
+def _union_detector(members: list[Any]) -> Detector:
     classes = [one for one in members if has_fields(one) and not is_root_model(one)]
     classes = [one for one in classes if not is_array(class_of(one))]
-    others = [_lazy(one, is_quick=False) for one in members if one not in classes]
+    others = [_lazy(one) for one in members if one not in classes]
     tags = [name for one in classes[:1] for name in tags_of(one)]
     tag = next((name for name in tags if all(name in tags_of(one) for one in classes)), None)
-    of_class = [(one, _lazy(one, is_quick=is_quick)) for one in classes]
+    of_class = [(one, _lazy(one)) for one in classes]
 
     def detect_by_class(forms: list[Any]) -> bool:
         groups = defaultdict(list)

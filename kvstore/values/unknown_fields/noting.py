@@ -12,6 +12,7 @@ from kvstore.values.typed.classes import (
     current_names,
     forget_classes,
     is_record,
+    items_of,
     outer_parts,
     walk,
 )
@@ -40,9 +41,8 @@ def noting_reader(kind: Any) -> Reader:
         parts = [*walk(kind)]
     except NameError:  # Pydantic also finds the names that were local where a model was defined
         return read
-    suspects = detector(kind, is_quick=True)
-    detect = detector(kind, is_quick=False)
-    if suspects is None or detect is None:
+    detect = detector(kind)
+    if detect is None:
         return read
     classes = {generic_origin(class_of(part)) for part in outer_parts(kind) if is_record(part)}
     is_flat = is_record(bare(kind)) and not nested_fields(bare(kind))
@@ -51,12 +51,8 @@ def noting_reader(kind: Any) -> Reader:
     def read_and_note(stored: Any) -> Any:
         nonlocal read, names
         value = read(stored)
-        try:
-            if not (suspects([stored]) and detect([stored])):
-                return value
-        except TypeError:
-            if not detect([stored]):
-                return value
+        if not detect([stored]):
+            return value
         if any(current_names(cls) != known for cls, known in names):  # %autoreload has added it
             forget_classes()
             read, names = noting_reader(kind), []
@@ -111,8 +107,4 @@ def lacking_kinds(value: Any) -> list[Any]:
     cls: Any = type(value)
     if is_record(cls):
         return lacking.get(generic_origin(cls), [])
-    if isinstance(value, dict | list | tuple):
-        for item in value.values() if isinstance(value, dict) else value:
-            if kinds := lacking_kinds(item):
-                return kinds
-    return []
+    return next(filter(None, map(lacking_kinds, items_of(value))), [])
