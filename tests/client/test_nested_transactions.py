@@ -4,11 +4,13 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from contextvars import Context
+from functools import partial
 
 import pytest
 
 import kvstore
 from kvstore import BadRequest
+from tests.support.cluster_processes import command_here
 
 
 @pytest.fixture(scope="module")
@@ -109,6 +111,52 @@ async def test_each_call_of_the_asyncio_client_is_refused(adb, in_task):
                 lambda tx, call=call: asyncio.create_task(make(call)) if in_task else make(call)
             )
     assert [pair async for pair in adb.scan_entries("{u}")] == [("{u}money", before)]
+
+
+@pytest.fixture(scope="module")
+def shared_url(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("shared")
+    with kvstore.open(folder, shared=True, durability="os", timeout=60) as db:
+        db.put("{u}money", 100)
+        yield f"kv+file://{folder}?durability=os&timeout=60"
+
+
+@pytest.mark.parametrize("has_connected", [False, True])
+def test_each_call_of_another_client_of_the_store_is_refused(shared_url, has_connected):
+    calls = CALLS | {"open": lambda db: db.open("{u}new", "wb").close()}
+    for call in *calls.values(), lambda db: db.transact(fee):
+        with kvstore.connect(shared_url) as db, kvstore.connect(shared_url) as second:
+            if has_connected:
+                second.count()
+            with pytest.raises(BadRequest, match=r"`with tx\.outside\(\):`"):
+                db.transact(lambda tx, call=call, second=second: call(second))
+            assert dict(second.scan()) == {"{u}money": 100}
+
+
+async def test_a_blocking_and_an_asyncio_client_are_refused_alike(shared_url):
+    async def outside(tx):
+        with tx.outside():
+            return blocking.get("{u}money"), await second.get("{u}money")
+
+    async with kvstore.connect_async(shared_url) as db, kvstore.connect_async(shared_url) as second:
+        with kvstore.connect(shared_url) as blocking:
+            for get in second.get, partial(asyncio.to_thread, blocking.get):
+                with pytest.raises(BadRequest, match="has called another client of the store"):
+                    await db.transact(lambda _, get=get: get("{u}money"))
+            assert await db.transact(outside) == (100, 100)
+
+
+def test_other_stores_and_backups_of_this_one_may_be_called(opened, shared_url, tmp_path):
+    def read(_):
+        return backup.count("{u}money"), other.count("{u}money"), opened.count("nothing")
+
+    assert not command_here("backup", str(tmp_path), url=shared_url).returncode
+    with (
+        kvstore.connect(shared_url) as db,
+        kvstore.open(tmp_path, read_only=True) as backup,
+        kvstore.open(":memory:") as other,
+    ):
+        assert db.transact(read) == db.transact(read) == (1, 0, 0)
 
 
 def test_calls_outside_see_no_buffered_write_and_are_not_rolled_back(db):
