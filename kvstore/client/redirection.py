@@ -32,25 +32,41 @@ several tests share may hold a watch or an open file."""
 
 
 @contextmanager
-def redirected(url: str) -> Iterator[None]:
+def redirected(url: str) -> Iterator[Callable[[], None]]:
     """Temporarily redirect existing clients to the cluster at `url`, for a ``with`` block.
 
     Only clients that were created without a URL are redirected. Their open watches are closed,
-    because a watch cannot resume in another cluster.
+    because a watch cannot resume in another cluster. The block gets a function that makes them
+    usable again, after a test has closed one or its event loop.
     """
     seeds = parse_url(url).seeds
+    clients: list[Client | AsyncClient] = []
+
+    def substitute(client: Client | AsyncClient) -> Client | AsyncClient:
+        other = _substitutes.get(client)
+        if other is None or other._core.table.seeds != seeds or _has_ended(other):
+            other = WITHOUT_ADDRESS[client](url, timeout=client._driver.timeout)
+            _substitutes[client] = other
+        return other
+
+    def renew() -> None:
+        for client in filter(_has_ended, clients):
+            vars(client).update(vars(substitute(client)))
+
     with ExitStack() as undo:
         for reference in WITHOUT_ADDRESS.keyrefs():  # a copy: other threads may make clients
             client = reference()
             if client is None or client._driver._closed or client._core.table.seeds == seeds:
                 continue
-            other = _substitutes.get(client)
-            if other is None or other._core.table.seeds != seeds or _has_ended(other):
-                connect = WITHOUT_ADDRESS[client]
-                other = connect(url, timeout=client._driver.timeout)
-                _substitutes[client] = other
-            undo.enter_context(_replaced(client, other))
-        yield
+            undo.enter_context(_replaced(client, substitute(client)))
+            clients.append(client)
+        yield renew
+
+
+def answer_count() -> int:
+    """Return a number that changes whenever a node answers a client without an address."""
+    clients = filter(None, (reference() for reference in WITHOUT_ADDRESS.keyrefs()))
+    return sum(client._core.table._answers for client in clients)
 
 
 def _has_ended(client: Client | AsyncClient) -> bool:

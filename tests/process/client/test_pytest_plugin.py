@@ -76,7 +76,23 @@ def test_each_may_have_its_own_loop_and_close_the_client(kvstore_db, again):
     with shop.db:
         assert shop.db.incr("shop:count") == 2
 
-def test_without_the_fixture():
+@pytest.mark.parametrize("again", range(2))
+def test_a_neighbour_without_the_fixture(again):
+    assert asyncio.run(shop.async_unused.get("shop:customer")) is None
+    with shop.db:
+        assert not shop.db.delete("shop:customer")
+    assert not kvstore.connect().delete("shop:customer")
+
+@pytest.fixture(scope="module")
+def shared_client():
+    db = kvstore.connect()
+    assert not db.delete("shop:customer")
+    yield db
+    assert not db.delete("shop:customer")
+
+@pytest.mark.kvstore_real_cluster
+def test_with_the_marker(shared_client):
+    assert shared_client.get("shop:customer") == "Ada"
     assert os.environ["KVSTORE_URL"] == shop.URL
     assert os.environ["KVSTORE_CERTS"] == ""
     assert shop.db.get("shop:customer") == kvstore.connect().get("shop:customer") == "Ada"
@@ -134,9 +150,44 @@ class TestWithTheVariable:
         assert "KVSTORE_CERTS" not in os.environ
         kvstore.connect().put("shop:later", 1)
 
+@pytest.mark.kvstore_real_cluster
 def test_afterwards():
     assert os.environ["KVSTORE_URL"] == REAL
     assert os.environ["KVSTORE_CERTS"] == "certs"
+"""
+
+WITH_NEIGHBOURS = """
+from concurrent.futures import ProcessPoolExecutor
+import kvstore, pytest
+
+db = kvstore.connect()
+
+def forget():
+    return kvstore.connect().delete("shop:customer")
+
+def in_a_worker(function, *arguments):
+    with ProcessPoolExecutor(1) as pool:
+        return pool.submit(function, *arguments).result()
+
+@pytest.mark.kvstore_real_cluster
+def test_marked():
+    assert in_a_worker(abs, -1) == 1
+
+def test_a_computation():
+    assert in_a_worker(abs, -1) == 1
+
+def test_a_worker(kvstore_db):
+    kvstore_db.put("shop:customer", "Bea")
+    assert in_a_worker(forget)
+
+def test_forgetful():
+    db.delete_prefix("shop:")
+
+def test_meant_for_real_data():
+    assert db.get("shop:customer") == "Ada"
+
+def test_unrelated():
+    assert 1 == 2
 """
 
 WITH_THE_NAMES_OF_PYTEST_6 = """
@@ -148,9 +199,9 @@ sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", "-p", "kvstore.pytest_plug
 """
 
 
-def run_pytest(folder, **variables):
+def run_pytest(folder, *arguments, **variables):
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
         cwd=folder,
         env=os.environ | variables,
         capture_output=True,
@@ -169,7 +220,7 @@ def test_tests_with_the_fixture_leave_the_real_cluster_alone(cluster, db, tmp_pa
     output = run_pytest(tmp_path, **shell, KVSTORE_ZONE="laboratory")
     assert list(db.scan("shop:")) == [("shop:customer", "Ada")]
     assert db.get("model:{shop}") is None
-    assert "7 passed" in output, output
+    assert "9 passed" in output, output
 
 
 @pytest.mark.long
@@ -186,6 +237,37 @@ def test_a_shared_fixture_may_keep_all_its_tests_from_the_real_cluster(cluster, 
     output = run_pytest(tmp_path, KVSTORE_URL=cluster.url, KVSTORE_CERTS="certs")
     assert db.get("shop:later") is None
     assert "4 passed" in output, output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("arguments", "summary", "names_the_marker"),
+    [
+        (["-k", "marked or worker"], "2 passed", False),
+        (["-k", "computation or worker or unrelated"], "1 failed, 2 passed", False),
+        (["-k", "forgetful"], "1 passed", False),
+        (["test_shop.py::test_forgetful"], "1 passed", False),
+        (["-k", "real_data"], "1 failed", True),
+    ],
+    ids=str,
+)
+def test_one_test_with_the_fixture_isolates_the_whole_run(
+    cluster, db, tmp_path, arguments, summary, names_the_marker
+):
+    db.put("shop:customer", "Ada")
+    (tmp_path / "test_shop.py").write_text(WITH_NEIGHBOURS)
+    output = run_pytest(tmp_path, "--strict-markers", *arguments, KVSTORE_URL=cluster.url)
+    assert db.get("shop:customer") == "Ada"
+    assert summary in output, output
+    assert ("`@pytest.mark.kvstore_real_cluster`" in output) == names_the_marker
+
+
+@pytest.mark.long
+def test_a_run_without_the_fixtures_is_left_alone(cluster, db, tmp_path):
+    test = "import kvstore\ndef test_it(): kvstore.connect().put('visits', 1)"
+    (tmp_path / "test_shop.py").write_text(test)
+    run_pytest(tmp_path, KVSTORE_URL=cluster.url)
+    assert db.delete("visits")
 
 
 @pytest.mark.long
