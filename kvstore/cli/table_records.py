@@ -3,7 +3,7 @@
 from typing import Any
 
 from kvstore.backup.tables import write_records
-from kvstore.client import Client, Key
+from kvstore.client import UNCONDITIONAL, Client, Key
 from kvstore.client.flows import Ttl, put_operation
 from kvstore.cluster.operations import Delete, Put
 from kvstore.errors import BadRequest, InTable
@@ -20,7 +20,7 @@ def put_record(
     value: Any,
     *,
     ttl: Ttl,
-    if_version: str | None,
+    if_version: str,
     if_absent: bool,
 ) -> str:
     """Store a record with its entries. Return its version, or "OK" if it has changed again."""
@@ -37,10 +37,12 @@ def put_record(
     return stored.version if stored and pack_value(stored.value) == bytes(put.value) else "OK"
 
 
-def delete_record(client: Client, refusal: InTable, key: Key, if_version: str | None) -> bool:
+def delete_record(client: Client, refusal: InTable, key: Key, if_version: str) -> bool:
     """Delete a record and its entries, and return whether it existed."""
     _check_is_record(key, refusal)
-    delete = Delete(check_key(key), None if if_version is None else version_from_text(if_version))
+    delete = Delete(
+        check_key(key), None if if_version == UNCONDITIONAL else version_from_text(if_version)
+    )
     existed = client.get_entry(key) is not None
     _write(client, refusal.table, delete)
     return existed

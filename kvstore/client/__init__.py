@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import AsyncTransport, Transport
-from kvstore.client.flows import Consistency
+from kvstore.client.flows import UNCONDITIONAL, Consistency
 from kvstore.client.large_values.files import ValueReader, ValueWriter
 from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import Entry, Key, LargeValue
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from kvstore.client.watch.async_watch import AsyncWatch
 
 __all__ = [
+    "UNCONDITIONAL",
     "AsyncClient",
     "AsyncTransaction",
     "AsyncTransport",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from kvstore.client import UNCONDITIONAL
 from kvstore.client.lowlevel import Upload, is_large, put_bytes, put_operation, refuse
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX
 from kvstore.cluster.operations import Atomic, Conflict, Done, Page, Scan
@@ -52,7 +53,9 @@ def put_atomically(
             yield from put_bytes(upload, value, deadline - core.now())
             return True
         return False
-    put = put_operation(key, value, ttl=None, if_version=None, content_type="", if_absent=False)
+    put = put_operation(
+        key, value, ttl=None, if_version=UNCONDITIONAL, content_type="", if_absent=False
+    )
     return (yield from write_atomically(core, deadline, [put, *others])) is not None
 
 

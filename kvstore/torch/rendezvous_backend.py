@@ -23,7 +23,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     create_handler,
 )
 
-from kvstore.client import Client, connect
+from kvstore.client import UNCONDITIONAL, Client, connect
 from kvstore.common.backoff import backoff_s
 from kvstore.errors import KVError, VersionConflict
 
@@ -143,7 +143,7 @@ class JobStore(Store):  # type: ignore[misc] # torch is not there when types are
             present = b"" if entry is None else _bytes(entry.value)
             if present != _bytes(expected):
                 return present or _bytes(expected)  # like the base class for a missing key
-            version = None if entry is None else entry.version
+            version = UNCONDITIONAL if entry is None else entry.version
             with suppress(VersionConflict):
                 self._client.put(
                     full,

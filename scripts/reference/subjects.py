@@ -20,7 +20,7 @@ SUBJECTS: Final = {
     "client": Subject(
         "Clients and keys",
         "python.md",
-        "connect connect_async open open_async Client Entry Key Consistency",
+        "connect connect_async open open_async Client Entry Key Consistency UNCONDITIONAL",
     ),
     "keys": Subject("Building keys", "keys.md", "join prefix number split Part"),
     "scans": Subject(

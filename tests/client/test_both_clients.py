@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from kvstore import UNCONDITIONAL
 from kvstore.client.scanning.cursors import ScanPlace, encode_cursor
 from kvstore.client.scanning.walk import WINDOW_BYTES, WINDOW_SLOTS_MIN
 from kvstore.client.sync import Client
@@ -55,7 +56,7 @@ def test_the_session_of_the_documentation(db: Client) -> None:
     assert db.put("k", 1, if_absent=True)
     assert db.incr("hits", 1) == 1
     assert db.update("k", lambda old: (old or 0) + 1) == 2
-    assert db.delete("k", if_version=None) is True
+    assert db.delete("k", if_version=UNCONDITIONAL) is True
     assert db.delete("k") is False
     db.put_many({"a": 1, "b": 2})
     assert db.get_many(["a", "b", "c"]) == {"a": 1, "b": 2}
@@ -65,6 +66,23 @@ def test_the_session_of_the_documentation(db: Client) -> None:
     assert list(db.scan("city:", limit=100)) == [("city:2950159", 1)]
     assert db.get("nothing", 7) == 7
     assert db.get_entry("nothing") is None
+
+
+def test_the_version_of_an_absent_key_is_not_taken_for_no_condition(db):
+    db.put("seat", "ada")
+    for write in (
+        lambda: db.put("seat", "bob", if_version=None),
+        lambda: db.put("seat", bytes(2**20 + 1), if_version=None),
+        lambda: db.put("seat", iter([b"bob"]), if_version=None),
+        lambda: db.open("seat", "wb", if_version=None),
+        lambda: db.touch("seat", 1, if_version=None),
+        lambda: db.delete("seat", if_version=None),
+    ):
+        with pytest.raises(BadRequest, match=r"`if_absent=True`.*kvstore\.UNCONDITIONAL"):
+            write()
+    with pytest.raises(VersionConflict):
+        db.put("seat", "bob", if_version=None, if_absent=True)
+    assert db.get("seat") == "ada"
 
 
 def test_conditions(db: Client) -> None:

@@ -244,7 +244,7 @@ async def test_gets_and_checks_need_read_access_and_increments_need_both(http, t
         (op("delete", "a"), op("incr", "b", ttl=5), "cannot have a 'ttl'"),
         # A missing or misplaced condition must not count as met (etcd issues 10314 and 13035).
         (op("delete", "a"), op("check", "b"), "a check needs"),
-        (op("delete", "a"), op("check", "b", if_version=None), "a check needs"),
+        (op("delete", "a"), op("check", "b", if_version=None), "'if_version' is null"),
         (op("delete", "a"), op("check", "b", if_absent=False), "a check needs"),
         (op("delete", "a"), op("check", "b", if_absent=True, value=1), "no member 'value'"),
         (op("delete", "a"), op("check", "b", if_absent=True, if_version="1.1.1"), "exclusive"),

@@ -295,17 +295,15 @@ def test_a_caller_without_access_to_the_line_gets_the_lock(db):
 
     def work():
         with recipes.lock(Restricted(db), "restricted") as lock:
-            fences.append(lock.fence)
+            lock.check()
             taken.set()
 
-    with recipes.lock(db, "restricted") as lock:
-        fences = [lock.fence]
+    with recipes.lock(db, "restricted"):
         thread = threading.Thread(target=work)
         thread.start()
         assert not taken.wait(0.2)
     assert taken.wait(60)
     thread.join()
-    assert fences[0] < fences[1]
 
 
 def test_the_places_of_a_semaphore_go_to_those_who_wait(db):

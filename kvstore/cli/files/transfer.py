@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from kvstore.cli.files.bulk import SavedPosition, claimed, regular_file, remove_unclaimed
+from kvstore.client import UNCONDITIONAL
 from kvstore.errors import BadRequest, SetupError
 from kvstore.system.files import cache_folder
 
@@ -38,7 +39,7 @@ def upload(
     bar: TransferBar,
     *,
     ttl: Ttl = None,
-    if_version: str | None = None,
+    if_version: str = UNCONDITIONAL,
     content_type: str = "",
     check: Callable[[], None] | None = None,
 ) -> str:

@@ -17,6 +17,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client import flows
+from kvstore.client.flows import UNCONDITIONAL
 from kvstore.client.large_values.uploads import ABANDON_S, Upload
 from kvstore.client.outcomes import Key, shown
 from kvstore.cluster.large_values import PART_BYTES
@@ -56,7 +57,7 @@ class Writing:
         key: Key,
         *,
         ttl: flows.Ttl = None,
-        if_version: str | None = None,
+        if_version: str = UNCONDITIONAL,
         if_absent: bool = False,
         content_type: str = "",
         sha256: bool | str = False,

@@ -24,6 +24,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.client import UNCONDITIONAL
 from kvstore.errors import KVError, VersionConflict, WrongType
 from kvstore.recipes.aio.hold import AsyncHold
 from kvstore.recipes.cache.keys import Call
@@ -172,7 +173,7 @@ class AsyncCache:
                 key,
                 value,
                 ttl=ttl,
-                if_version=version,
+                if_version=version or UNCONDITIONAL,
                 if_absent=version is None,
                 timeout=self._timeout,
             )

@@ -24,6 +24,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.client import UNCONDITIONAL
 from kvstore.errors import KVError, VersionConflict, WrongType
 from kvstore.recipes.cache.keys import Call
 from kvstore.recipes.cache.waiting import Caller, Step
@@ -172,7 +173,7 @@ class Cache:
                 key,
                 value,
                 ttl=ttl,
-                if_version=version,
+                if_version=version or UNCONDITIONAL,
                 if_absent=version is None,
                 timeout=self._timeout,
             )
