@@ -326,3 +326,8 @@ def test_a_broken_version_is_refused(text: Any) -> None:
 def test_a_time_that_no_read_could_decode_is_refused(pack, seconds):
     with pytest.raises(BadRequest, match="could not be read back"):
         pack(msgpack.Timestamp(seconds))
+
+
+def test_a_tuple_as_a_key_is_named_whatever_it_holds():
+    with pytest.raises(BadRequest, match="of value is a tuple"):
+        pack_value({(date(2026, 1, 1), "tea"): 3})

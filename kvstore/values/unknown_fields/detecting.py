@@ -64,7 +64,7 @@ def _lazy(kind: Any) -> Detector:
 
 
 def _fields_detector(kind: Any) -> Detector:
-    excluded = excluded_names(class_of(kind))  # a write must not erase these either
+    excluded = frozenset(excluded_names(class_of(kind)))  # a write must not erase these either
     names = frozenset(known_names(kind)) - excluded
     nested = [
         (one.stored_name, _lazy(one.kind))

@@ -22,7 +22,7 @@ class OpenUser(User, extra="allow"):
 
 
 class Team(pydantic.BaseModel):
-    owner: User
+    members: list[User]
 
 
 @pytest.fixture(autouse=True)
@@ -94,9 +94,16 @@ def test_a_stored_value_is_not_erased(db, cls, change):
 
 
 def test_a_nested_value_is_not_erased(db):
-    db.put("team", {"owner": {"secret": "hash"}})
+    db.put("team", {"members": [{"secret": "hash"}]})
     with pytest.raises(WrongType, match="`secret`"):
-        db.update("team", lambda _: Team(owner=User()), type=Team)
+        db.update("team", lambda _: Team(members=[User(name="Bea")]), type=Team)
+
+
+def test_a_value_under_an_alias_is_not_erased(db):
+    cls = make_class("model", {"secret": str}, secret=pydantic.Field("", exclude=True, alias="pw"))
+    db.put("user", {"pw": "hash"})
+    with pytest.raises(WrongType, match="`secret`"):
+        db.update("user", lambda _: cls(), type=cls)
 
 
 def test_a_table_refuses_until_the_value_is_removed_on_purpose(db):
