@@ -420,3 +420,13 @@ def test_each_of_many_files_has_its_own_content_or_error(fs: KVFileSystem) -> No
     assert found["large"] == b"\0"
     with pytest.raises(FileNotFoundError):
         fs.cat(names)
+
+
+@pytest.mark.parametrize("root", ["", "/", "kv://", "kv:///", ["d", ""]])
+def test_an_empty_path_does_not_delete_all_files(fs: KVFileSystem, root: str | list[str]) -> None:
+    fs.pipe({"d/a": b"1", "b": b"2"})
+    with pytest.raises(BadRequest, match=r"rm\('\*', recursive=True\)"):
+        fs.rm(root, recursive=True)
+    assert fs.cat(["d/a", "b"]) == {"d/a": b"1", "b": b"2"}
+    fs.rm("*", recursive=True)
+    assert fs.find("") == []

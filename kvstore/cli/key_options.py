@@ -1,4 +1,8 @@
-"""Options that select keys. Users repeat them to select more, but click keeps only the last."""
+"""Options that select keys.
+
+Users repeat them to select more, but click keeps only the last. And a script passes an empty prefix
+if its variable is unset, so a command that changes keys refuses that.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,8 @@ from datetime import date, time
 from typing import TYPE_CHECKING, Any
 
 import click
+
+from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,4 +57,25 @@ class PrefixOption(KeyOption):
         raise click.UsageError(
             f"{self.opts[0]} takes one prefix, but got {prefixes}. Nothing was done: run the "
             "command once for each prefix"
+        )
+
+
+def check_selecting_prefix(option: str, prefix: str | None, *, all_keys: bool) -> None:
+    """Refuse an empty prefix that selects the keys to change, unless ``--all`` is given."""
+    if prefix == "" and not all_keys:
+        raise BadRequest(
+            f"{option} is empty, which would select all keys; nothing was changed. If you want "
+            "that, add --all"
+        )
+
+
+def check_added_prefix(option: str, prefix: str | None) -> None:
+    """Refuse an empty prefix that is to be added to each key.
+
+    ``--all`` does not allow it: ``--all --into "$COPY"`` must never overwrite the original keys.
+    """
+    if prefix == "":
+        raise BadRequest(
+            f"{option} is empty, so the keys would be stored without a prefix; nothing was "
+            f"changed. If you want that, leave out {option}"
         )

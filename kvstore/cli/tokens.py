@@ -12,7 +12,7 @@ import click
 
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import Duration, cluster_options, connect, output_option, print_rows
-from kvstore.errors import AuthError, KVError, OutcomeUnknown, Unavailable
+from kvstore.errors import AuthError, BadRequest, KVError, OutcomeUnknown, Unavailable
 from kvstore.system.paths import exists
 
 if TYPE_CHECKING:
@@ -48,6 +48,8 @@ def tokens() -> None:
 @click.argument("name")
 @click.option("--read", multiple=True, metavar="PREFIX", help="Allow reading keys under PREFIX.")
 @click.option("--write", multiple=True, metavar="PREFIX", help="Allow writing keys under PREFIX.")
+@click.option("--read-all", is_flag=True, help="Allow reading all keys.")
+@click.option("--write-all", is_flag=True, help="Allow writing all keys.")
 @click.option("--metrics", is_flag=True, help="Allow reading metrics and status, but not keys.")
 @click.option(
     "--backup", is_flag=True, help="Allow taking backups, which includes reading all keys."
@@ -65,6 +67,8 @@ def create(
     name: str,
     read: tuple[str, ...],
     write: tuple[str, ...],
+    read_all: bool,
+    write_all: bool,
     metrics: bool,
     backup: bool,
     admin: bool,
@@ -75,21 +79,26 @@ def create(
     The token is shown only once, because the cluster stores only its hash. Before it exits, the
     command waits briefly for the new token to reach all nodes.
 
-    In --read and --write, an empty PREFIX ("") stands for all keys.
-
     A write-only token can learn whether a key exists, through a conditional write under its prefix.
     Refusals outside its prefixes do not reveal this.
     """
     from kvstore.security.tokens import TokenList, create_token
 
+    scopes = (("--read", read, read_all), ("--write", write, write_all))
+    if empty := [option for option, prefixes, is_all in scopes if "" in prefixes and not is_all]:
+        flags = " ".join(f"{option}-all" for option in empty)
+        raise BadRequest(
+            f"an empty prefix in {' and '.join(empty)} would grant all keys; no token was created. "
+            f"If you want that, add {flags}"
+        )
     now_s = _cluster_time_s(url, timeout)
 
     def add(known: TokenList) -> tuple[TokenList, tuple[str, set[Token]]]:
         changed, text = create_token(
             known,
             name,
-            read=[prefix.encode() for prefix in read],
-            write=[prefix.encode() for prefix in write],
+            read=[b""] if read_all else [prefix.encode() for prefix in read],
+            write=[b""] if write_all else [prefix.encode() for prefix in write],
             metrics=metrics,
             backup=backup,
             admin=admin,

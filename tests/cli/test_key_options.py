@@ -1,4 +1,4 @@
-"""Repeated options that select keys."""
+"""Options that select keys, if they are repeated or empty."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def db(monkeypatch):
     with kvstore.open(":memory:") as store:
         store.put_many({"a b:1": 1, "b:1": 2, "7:1": 3})
         monkeypatch.setattr(kvstore.Client, "__exit__", lambda *_: None)
-        for module in ("data", "files.load"):
+        for module in ("data", "files.copy", "files.load"):
             monkeypatch.setattr(f"kvstore.cli.{module}.connect", lambda *_: store)
         yield store
         store.close()
@@ -85,3 +85,54 @@ def test_the_remark_on_a_repeated_key_names_the_form_for_several_fields(db, tmp_
     assert (
         "only the last one counts: 'b'. To combine several fields, write --key FIELD,FIELD" in text
     )
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+@pytest.mark.parametrize(
+    ("command", "option", "advice"),
+    [
+        ("restore folder --exact --yes", "prefix", "add --all"),
+        ("restore folder --keep-existing", "prefix", "add --all"),
+        ("restore folder --replace --prefix a:", "into", "leave out --into"),
+        ("restore folder --exact --all", "into", "leave out --into"),
+        ("load rows.csv", "only", "add --all"),
+        ("load rows.csv --all", "prefix", "leave out --prefix"),
+    ],
+)
+def test_an_empty_prefix_is_refused(tmp_path, command, option, advice, is_configured):
+    words = command.split()
+    config = tmp_path / "config.toml"
+    config.write_text(f'[{words[0]}]\n{option} = ""' if is_configured else "")
+    given = [] if is_configured else [f"--{option}", ""]
+    status, text = run("--config", config, *words, *given, "--url", "kv+file:///no/such")
+    assert status == 2
+    assert f"--{option} is empty" in text
+    assert advice in text
+
+
+def test_all_confirms_that_every_row_is_loaded(db, tmp_path):
+    (tmp_path / "rows.csv").write_text("key,value\nx,1\ny,2\n")
+    status, _ = run("load", tmp_path / "rows.csv", "--only", "x", "--all")
+    assert (status, db.get_many(["x", "y"])) == (0, {"x": "1"})
+    status, _ = run("load", tmp_path / "rows.csv", "--only", "", "--all")
+    assert (status, db.get_many(["x", "y"])) == (0, {"x": "1", "y": "2"})
+
+
+@pytest.mark.parametrize("root", ["kv://", "kv:"])
+def test_a_folder_is_copied_to_the_empty_prefix_only_with_all(db, tmp_path, root):
+    db.put("config", b"live")
+    (tmp_path / "config").write_bytes(b"new")
+    status, text = run("cp", "-r", tmp_path, root)
+    assert (status, db.get("config")) == (2, b"live")
+    assert "add --all" in text
+    status, _ = run("cp", "-r", tmp_path, root, "--all")
+    assert (status, db.get("config")) == (0, b"new")
+    assert run("cp", tmp_path / "config", root) == (0, "1 copied\n")
+
+
+def test_an_empty_source_is_not_the_working_directory(db, tmp_path, monkeypatch):
+    (tmp_path / "ca.key").write_bytes(b"secret")
+    monkeypatch.chdir(tmp_path)
+    status, text = run("cp", "-r", "", "kv://runs/")
+    assert (status, db.count("runs/")) == (2, 0)
+    assert "SOURCE is empty" in text

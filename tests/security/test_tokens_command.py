@@ -1,4 +1,4 @@
-"""`kvstore tokens` while connections break."""
+"""`kvstore tokens`: its refusals, and its results while connections break."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvstore.cli.tokens import tokens
 from kvstore.client.exchange import Broken
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.operations import Put
-from kvstore.errors import AuthError
+from kvstore.errors import AuthError, BadRequest
 from kvstore.security.certificates import create_authority, create_node_certificate
 from kvstore.security.guard import Refusal
 from kvstore.security.node_security import NodeSecurity
@@ -76,3 +76,38 @@ async def test_a_new_token_works_although_the_first_answer_is_lost(certs, tmp_pa
         monkeypatch.undo()
         assert (await run("revoke", "lost")).exit_code == 0
         assert (await run("create", "lost", "--read", "a:")).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("rights", "missing"),
+    [
+        (["--read", ""], "--read-all"),
+        (["--read", "a:", "--read", ""], "--read-all"),
+        (["--read-all", "--write", ""], "--write-all"),
+        (["--read", "", "--write", ""], "--read-all --write-all"),
+    ],
+)
+def test_an_empty_prefix_grants_nothing(rights, missing):
+    tried = CliRunner().invoke(tokens, ["create", "t", *rights, "--url", "kv+file:///no/such"])
+    assert isinstance(tried.exception, BadRequest)
+    assert str(tried.exception).endswith(f"add {missing}")
+
+
+@pytest.mark.long
+async def test_an_option_grants_all_keys(certs, tmp_path):
+    async with running_cluster(
+        tmp_path, "", security=lambda: NodeSecurity(certs / "node")
+    ) as cluster:
+        (site,) = cluster.sites
+        url = f"kv://{site.address}/?certs={certs}"
+
+        async def run(*command):
+            return await to_virtual_thread(CliRunner().invoke, tokens, [*command, "--url", url])
+
+        await run("create", "reader", "--read-all", "--write", "a:")
+        await run("create", "writer", "--read", "a:", "--write", "", "--write-all")
+        listed = await run("list")
+    assert [line.split()[:3] for line in listed.stdout.splitlines()[1:]] == [
+        ["reader", "all-keys", "a:"],
+        ["writer", "a:", "all-keys"],
+    ]

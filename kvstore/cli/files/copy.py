@@ -32,9 +32,14 @@ if TYPE_CHECKING:
 )
 @cluster_options
 @click.option("-r", "recursive", is_flag=True, help="Copy folders, or all keys under a prefix.")
+@click.option(
+    "--all", "all_keys", is_flag=True, help="Let a folder be copied to kv://, without a prefix."
+)
 @click.argument("source")
 @click.argument("target")
-def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> ExitStatus:
+def cp(
+    url: str, timeout: float, recursive: bool, all_keys: bool, source: str, target: str
+) -> ExitStatus:
     """Copy a file to a key, or a key to a file. Keys are written as kv://KEY or kv:KEY.
 
     With -r, copy a folder to kv://PREFIX/, or kv://PREFIX/ to a folder. Each file corresponds to
@@ -50,8 +55,8 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
         )
     [named] = keys
     to_key = key_of(target) is not None
-    if is_dir(Path(source)) and not recursive and to_key:
-        raise BadRequest(f"{source} is a folder: copy it with -r")
+    if to_key and is_dir(Path(source)):
+        _check_folder_upload(source, named, recursive=recursive, all_keys=all_keys)
     count = 0
     left_out = list[str]()
     written: dict[str, str] = {}
@@ -92,6 +97,19 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
         return ExitStatus.NOT_FOUND
     click.echo(f"{count:,} copied", err=True)
     return ExitStatus.USAGE if left_out else ExitStatus.OK
+
+
+def _check_folder_upload(source: str, prefix: str, *, recursive: bool, all_keys: bool) -> None:
+    """Refuse to upload a folder without ``-r``, or if a script's variable may have been unset."""
+    if not source:
+        raise BadRequest("SOURCE is empty; nothing was copied. For the working directory, write .")
+    if not recursive:
+        raise BadRequest(f"{source} is a folder: copy it with -r")
+    if not prefix and not all_keys:
+        raise BadRequest(
+            "the prefix in TARGET is empty, so the files could overwrite any key; nothing was "
+            "copied. If you want that, add --all"
+        )
 
 
 def _make_folder(folder: Path, key: str) -> None:

@@ -190,7 +190,7 @@ def test_a_token_that_cannot_read(certs, tmp_path, run):
     node.credentials = parse_url(admin).credentials
     counter = "queue:{mail}:last"
     with running(cluster), kvstore.connect(admin, timeout=WAIT_S) as db:
-        made = command_here("tokens", "create", "t", "--write", "", "--read", "a", url=admin)
+        made = command_here("tokens", "create", "t", "--write-all", "--read", "a", url=admin)
         token = made.stdout.strip()
         url = f"kv://{token}@{node.address}/?certs={certs / 'client'}"
         db.put(counter, 5)

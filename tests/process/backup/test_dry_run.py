@@ -106,3 +106,15 @@ def test_a_restore_that_selects_no_key_warns(node_db, run, options):
     assert "--name" in said
     assert "--prefix '{user:'" in said
     assert warning not in run("restore", "--prefix", "{user:", *options.split()).stderr
+
+
+def test_an_empty_prefix_needs_all_except_in_a_dry_run(node_db, run):
+    node_db.put("acme:plan", "free")
+    run("backup")
+    node_db.put("globex:order", 1)
+    assert dry_run(run, "--exact", "--prefix", "")["deleted"] == 1
+    run("restore", "--exact", "--yes", "--prefix", "", status=2)
+    run("restore", "--exact", "--yes", "--prefix", "acme:", "--all")
+    assert node_db.get("globex:order") == 1
+    run("restore", "--exact", "--yes", "--prefix", "", "--all")
+    assert dict(node_db.scan()) == {"acme:plan": "free"}
