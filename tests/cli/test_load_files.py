@@ -35,7 +35,7 @@ def read(
     *,
     name: str = "stdin",
     notes: list[str] | None = None,
-    **options: str,
+    **options: Any,
 ) -> tuple[dict[str | bytes, Any], dict[int, str]]:
     """Return the values by key, and the reasons for rows that are left out by line."""
     data = content.encode() if isinstance(content, str) else content
@@ -164,37 +164,57 @@ def test_rows_that_do_not_fit_the_header_are_left_out() -> None:
 
 @pytest.mark.parametrize("options", [{}, {"columns": "id,title,note"}])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_rows_may_omit_their_last_empty_cells(line_end: str, options: dict[str, str]) -> None:
+def test_an_option_completes_short_rows(line_end: str, options: dict[str, str]) -> None:
     lines = ['1,"a, b"', "2", ""] if options else ["id,title,note", '1,"a, b"', "2", ""]
     rows = {
         "1": {"id": "1", "title": "a, b", "note": ""},
         "2": {"id": "2", "title": "", "note": ""},
     }
-    assert read(line_end.join(lines), "id", **options) == (rows, {})
+    text = line_end.join(lines)
+    with pytest.raises(BadRequest, match=r"nothing was stored.*add --complete-short-rows"):
+        read(text, "id", **options)
+    assert read(text, "id", complete_short_rows=True, **options) == (rows, {})
 
 
 @pytest.mark.parametrize("last", ["2,Bo", '2,"two\nlines"'])
 def test_a_short_last_row_without_a_line_end_is_left_out(last: str) -> None:
-    good, bad = read(f"id,name,city\n1,Ada\n{last}", "id")
+    good, bad = read(f"id,name,city\n1,Ada\n{last}", "id", complete_short_rows=True)
     assert ([*good], [*bad]) == (["1"], [3])
     assert "may be cut off" in bad[3]
 
 
-@pytest.mark.parametrize("footer", ["Exported on Monday\n", '\n"Confidential"\nPage 1\n\n'])
-def test_a_footer_does_not_become_a_key(footer: str) -> None:
-    good, bad = read(f"id,name\n1,Ada\n2,Zoë\n{footer}", "id")
-    assert (good, len(bad)) == (PEOPLE, len(footer.strip().splitlines()))
-    assert all("may be a footer" in reason and "--comment" in reason for reason in bad.values())
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["Exported on Monday"],
+        ["Exported on March 3, 2026"],
+        ["3,Flat 3", "17 Hill Street,Oslo"],
+        ["sku,price", "A1,3"],
+        ["3", "4,Dan"],
+    ],
+)
+def test_short_rows_are_left_out(lines: list[str]) -> None:
+    good, bad = read("\n".join(["id,name,city", "1,Ada,Rome", *lines, "2,Bo,", ""]), "id")
+    assert ([*good], len(bad)) == (["1", "2"], len(lines))
+    assert all(reason.endswith("add --complete-short-rows") for reason in bad.values())
 
 
-@pytest.mark.parametrize("rows", [["a", "", "b,2", "c"], [f"k{number}" for number in range(99)]])
-def test_rows_with_only_a_key_are_no_footer(rows: list[str]) -> None:
-    good, bad = table("\n".join(["key,value", *rows, ""]))
-    assert ([*good], bad) == ([row.split(",")[0] for row in rows if row], {})
+def test_the_option_completes_the_last_rows_too_but_no_comments() -> None:
+    text = "#,name\n1,Ada\n# new\n2;Bo\n3\n(2 rows)\n"
+    good, bad = read(text, "#", complete_short_rows=True)
+    assert good == {"1": {"#": "1", "name": "Ada"}, "3": {"#": "3", "name": ""}}
+    assert [*bad] == [3, 4]
 
 
-def test_the_lines_of_a_cell_that_is_cut_off_do_not_become_keys() -> None:
-    good, bad = table('key,value\na,1\nb,"one\ntwo\nthree\n')
+@pytest.mark.parametrize("form", ["jsonl", "mysql", "postgres"])
+def test_only_the_rows_of_csv_can_be_completed(form: str) -> None:
+    with pytest.raises(BadRequest, match="--complete-short-rows apply only to CSV"):
+        read("id\tname\n1\n", "id", form=form, complete_short_rows=True)
+
+
+@pytest.mark.parametrize("completes", [False, True])
+def test_the_lines_of_a_cell_that_is_cut_off_do_not_become_keys(completes: bool) -> None:
+    good, bad = read('key,value\na,1\nb,"one\ntwo\nthree\n', complete_short_rows=completes)
     assert (good, [*bad]) == ({"a": "1"}, [3, 4, 5])
 
 
