@@ -61,8 +61,9 @@ class _LocalOrStoredPath(_UserPath):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path. Only a local one is checked here."""
-        is_stored = isinstance(value, str) and key_of(value) is not None
-        return value if is_stored else super().convert(value, param, ctx)
+        # An empty path stays text too, which `publish` refuses. As a `Path`, it would be ".".
+        stays_text = isinstance(value, str) and (not value or key_of(value) is not None)
+        return value if stays_text else super().convert(value, param, ctx)
 
 
 @click.group()
@@ -152,7 +153,7 @@ def _metrics(_context: object, _option: object, pairs: tuple[str, ...]) -> dict[
     "--include",
     multiple=True,
     metavar="PATTERN",
-    help="Publish these anyway, such as .env, .git or .cache/huggingface.",
+    help="Publish these anyway, such as a private key, .env, .git or .cache/huggingface.",
 )
 @click.option(
     "--check/--no-check",

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 
 import pytest
 
@@ -9,6 +10,7 @@ from kvstore.errors import BadRequest, CorruptValue
 from kvstore.models.checks import parse_checks
 from kvstore.models.parts import PART_BYTES_MAX
 from kvstore.models.snapshot import COPY_BYTES_MAX
+from kvstore.security.certificates import create_authority
 from tests.support.model_files import content, safetensors
 from tests.support.model_services import files_of
 
@@ -198,6 +200,63 @@ def test_environment_files_are_left_out_unless_included(models, tmp_path, caplog
     assert [record.args[0] for record in caplog.records] == secret
     models.publish("m", folder, check=check, include=[".env"])
     assert names(models, 2) == [".env", ".env.example", "env.py"]
+
+
+def pem(label, headers=""):
+    return f"-----BEGIN {label}-----\n{headers}{'QUJD' * 16}\n-----END {label}-----\n"
+
+
+PRIVATE_KEYS = {
+    "id_ed25519": pem("OPENSSH PRIVATE KEY"),
+    "tls/server.pem": pem("CERTIFICATE") + pem("EC PRIVATE KEY"),
+    "windows.txt": "\ufeff" + pem("ENCRYPTED PRIVATE KEY").replace("\n", "\r\n"),
+    "old.key": pem("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,0F\n\n"),
+    "signing.asc": pem("PGP PRIVATE KEY BLOCK", "\n"),
+    "service-account.json": json.dumps({"private_key": pem("PRIVATE KEY")}),
+    "values.yaml": "key: |\n  " + pem("PRIVATE KEY").replace("\n", "\n  "),
+    "client.p12": "0\0",
+}
+OTHER_FILES = {
+    "vocab.key": "the\nof\n",
+    "public.pem": pem("PUBLIC KEY") + pem("CERTIFICATE"),
+    "tokenizer.json": json.dumps({"-----BEGIN PRIVATE KEY-----": 7, "QUJD" * 16: 8}),
+    "README.md": "-----BEGIN PRIVATE KEY-----\n...\n-----END PRIVATE KEY-----\n",
+    "scanner.pkl": "\0" + pem("PRIVATE KEY"),
+    "train.txt": pem("PRIVATE KEY") + "more text\n" * 7_000,
+}
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_private_keys_are_left_out_unless_included(models, db, tmp_path, caplog, is_stored):
+    files = {name: text.encode() for name, text in (PRIVATE_KEYS | OTHER_FILES).items()}
+    db.put_many({f"out/{name}": data for name, data in files.items()})
+    folder = "kv://out" if is_stored else folder_with(tmp_path / "out", files)
+    models.publish("m", folder, check=False)
+    assert names(models, 1) == sorted(OTHER_FILES)
+    assert [record.args[0] for record in caplog.records] == sorted(PRIVATE_KEYS)
+    models.publish("m", folder, include=["tls/server.pem"])
+    assert names(models, 2) == sorted([*OTHER_FILES, "tls/server.pem"])
+
+
+def test_the_keys_of_a_cluster_are_not_published(models, tmp_path):
+    out = folder_with(tmp_path / "out", {"weights": b"1"})
+    create_authority(out / "certs")
+    (out / "link").symlink_to(out / "certs/ca.key")
+    models.publish("m", out, include="certs")
+    assert names(models, 1) == ["certs/admin.crt", "certs/ca.crt", "weights"]
+    with pytest.raises(BadRequest, match="there are no files"):
+        models.publish("m", out / "certs", exclude="*.crt")
+
+
+def test_a_listed_private_key_is_refused_since_a_wildcard_may_have_named_it(models, tmp_path):
+    files = {"tls[1].key": pem("PRIVATE KEY").encode(), "weights": b"1"}
+    paths = sorted(folder_with(tmp_path / "out", files).iterdir())
+    for given in (paths, paths[0], files):
+        with pytest.raises(BadRequest, match=re.escape("add --include 'tls[[]1].key'")):
+            models.publish("m", given)
+    models.publish("m", paths, exclude="tls[[]1].key")
+    models.publish("m", paths, include="tls[[]1].key")
+    assert [names(models, 1), names(models, 2)] == [["weights"], sorted(files)]
 
 
 def test_files_that_may_be_meant_get_a_warning(models, caplog):

@@ -117,8 +117,10 @@ class Registry:
                 until the download is done.
             progress: Called with the number of bytes stored so far, and the total.
             exclude: Patterns of files and folders to leave out, such as ``*.pt`` or ``logs``.
-                ``.env`` files, ``.git`` and ``.cache/huggingface`` in a folder are left out, too,
-                with a warning.
+                Private keys, ``.env`` files, ``.git`` and ``.cache/huggingface`` in a folder are
+                left out, too, with a warning. A private key is a text file of up to 64 KiB with a
+                key in the PEM format, or a ``*.p12`` or ``*.pfx`` file. If ``files`` names one, it
+                is refused unless ``include`` matches it.
             include: Patterns of files and folders to publish even if they would be left out.
             check: Whether to check the files first. A ``.safetensors`` file that is truncated or
                 has a damaged header is refused. Git LFS pointers and missing shards are refused

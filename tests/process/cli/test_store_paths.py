@@ -93,6 +93,8 @@ def test_what_cannot_be_published_from_the_store_is_refused(db, models):
     db.put("trained/9/model.safetensors", b"\xff\0\0\0\0\0\0\0{")
     for path, message in [
         ("kv://trained/6", "the store has no file at 'kv://trained/6'"),
+        ("kv://", "would publish all keys"),
+        ("", "the path is empty"),
         ("kv://trained/8", "its value is not bytes"),
         ("kv://trained/9", "ends within its header"),
         (Path("kv://trained/7"), "as a str, not a Path"),
@@ -108,3 +110,13 @@ def test_what_cannot_be_published_from_the_store_is_refused(db, models):
         with pytest.raises(BadRequest, match=r"'model\.pt' changed"):
             models.publish("stored", "kv://trained/7", progress=overwrite)
     assert models.publish("stored", "kv://trained/7/model.pt").size == 3
+
+
+def test_the_command_does_not_publish_the_working_directory_for_an_empty_path(
+    cluster, models, tmp_path, monkeypatch
+):
+    (tmp_path / "notes").write_text("private")
+    monkeypatch.chdir(tmp_path)
+    done = command_here("models", "publish", "stored", "", url=cluster.url)
+    assert (done.returncode, models.revisions("stored")) == (2, [])
+    assert "the path is empty" in done.stderr
