@@ -1,4 +1,4 @@
-"""`kvstore certs`: manage a cluster's private certificate authority and its node certificates."""
+"""`kvstore certs`: manage a cluster's private certificate authority and its certificates."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def certs() -> None:
     kvstore certs init                      the CA and an admin certificate
     kvstore certs node n1 --host 10.0.0.1   a node's certificate, in certs/n1
     kvstore serve --certs certs/n1 ...      on the node's machine
+    kvstore certs service gpu1 --host gpu1  for a gateway or a model replica
 
     Keep ca.key off the nodes' machines, because it signs new certificates. You can also use your
     company's certificate authority (CA): docs/operate/security.md lists the requirements.
@@ -69,7 +70,8 @@ def init(folder: Path) -> None:
 def node(folder: Path, name: str, hosts: tuple[str, ...]) -> None:
     """Create the certificate and private key for node NAME.
 
-    They are written to the subfolder NAME of the certificate authority's folder.
+    They are written to the subfolder NAME of the certificate authority's folder. They give access
+    to all data, so use `kvstore certs service` for a machine that is not a node.
     """
     from kvstore.security.certificates import create_node_certificate
 
@@ -80,11 +82,43 @@ def node(folder: Path, name: str, hosts: tuple[str, ...]) -> None:
     _warn_of_authority(folder)
 
 
-@certs.command(short_help="Renew the nodes' certificates.")
+@certs.command(
+    cls=Command,
+    short_help="Create a certificate for a gateway or a model replica.",
+    examples=["kvstore certs service gpu1 --host 10.0.1.1 --host models.example.com"],
+)
+@_folder_option
+@click.argument("name")
+@click.option(
+    "--host",
+    "hosts",
+    required=True,
+    multiple=True,
+    help="A name or address at which others reach the machine; repeatable.",
+)
+def service(folder: Path, name: str, hosts: tuple[str, ...]) -> None:
+    """Create the certificate and private key for the gateways and model replicas on machine NAME.
+
+    They give no rights in the store. They are written to the subfolder NAME of the certificate
+    authority's folder, with the same file names as a node's.
+    """
+    from kvstore.security.certificates import create_service_certificate
+
+    made = folder / name
+    create_service_certificate(folder, made, hosts)
+    click.echo(f"made {made}/ca.crt, node.crt and node.key", err=True)
+    click.echo(
+        f"next: copy {made} to the machine, and start its gateways and replicas with --certs",
+        err=True,
+    )
+    _warn_of_authority(folder)
+
+
+@certs.command(short_help="Renew the certificates.")
 @_folder_option
 @click.argument("names", nargs=-1)
 def renew(folder: Path, names: tuple[str, ...]) -> None:
-    """Renew the certificates of the nodes NAMES; by default, all in the certificate folder.
+    """Renew the certificates of the nodes or services NAMES; by default, all in the folder.
 
     Copy the new files to the nodes' machines, or run scripts/bootstrap_cluster.sh again, which
     copies them. A running node loads them within seconds, without a restart.
@@ -137,7 +171,7 @@ def drop_old_authority(folder: Path) -> None:
 @_folder_option
 @output_option
 def show(folder: Path, output: str) -> None:
-    """List the certificates in the certificate folder, including those of the nodes."""
+    """List the certificates in the certificate folder, including those of nodes and services."""
     from kvstore.security.certificates import folders_of_nodes, show_certificates
 
     folders = [folder, *folders_of_nodes(folder)]

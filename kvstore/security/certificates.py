@@ -6,14 +6,16 @@ A cluster's certificates lie in one folder:
 ``ca.crt``      the authority's certificate, which every node and client needs. While the
                 authority is replaced it has two: the first one signs, and both are trusted
 ``ca.key``      the authority's key: it signs new certificates, and belongs on no node
-``node.crt``    a node's certificate with its key in ``node.key``
+``node.crt``    the certificate of a node or a service, with its key in ``node.key``
 ``admin.crt``   an administrator's certificate with its key in ``admin.key``
 ==============  ====================================================================
 
-The common name of a certificate says what its owner is: `NODE_NAME` a member of the cluster, and
-`ADMIN_NAME` an administrator. Any other name gives no rights. Certificates of a company's own
-authority work the same way. Only this file needs the `cryptography` package: connections use the
-standard library's `ssl`, and a node loads this file only to read when its certificate expires.
+The common name of a certificate says what its owner is: `NODE_NAME` a member of the cluster,
+`ADMIN_NAME` an administrator, and `SERVICE_NAME` a gateway or a model replica. Only the first two
+give rights. Certificates of a company's own authority work the same way.
+
+Only this file needs the `cryptography` package: connections use the standard library's `ssl`, and a
+node loads this file only to read its own certificate.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvstore.common.setting_values import parse_host
 from kvstore.errors import SetupError
 from kvstore.security.expiry import NEW_AUTHORITY, Expiry, utc_text
-from kvstore.security.identity import ADMIN_NAME, NODE_NAME
+from kvstore.security.identity import ADMIN_NAME, NODE_NAME, SERVICE_NAME
 from kvstore.security.trust import Trust
 from kvstore.system.files import make_directory, replacing
 from kvstore.system.paths import exists
@@ -132,7 +134,7 @@ def drop_old_authorities(folder: Path) -> None:
 
 
 def folders_of_nodes(folder: Path) -> list[Path]:
-    """Return the node folders that `kvstore certs node` created in the authority's folder."""
+    """Return the folders of the nodes and services in the authority's folder."""
     return sorted(file.parent for file in folder.glob("*/node.crt"))
 
 
@@ -166,13 +168,28 @@ def create_node_certificate(authority: Path, folder: Path, hosts: Iterable[str])
         SetupError: there is no authority, a file cannot be read or written, or one of `hosts` is
             not a valid host name or address.
     """
+    create_certificate(authority, folder, "node", NODE_NAME, _valid_hosts(hosts))
+
+
+def create_service_certificate(authority: Path, folder: Path, hosts: Iterable[str]) -> None:
+    """Create the certificate of a gateway or a model replica, like `create_node_certificate`.
+
+    It identifies a server to its callers, and gives no rights in the store.
+    """
+    hosts = _valid_hosts(hosts)
+    if any(host.lower().rstrip(".") == NODE_NAME for host in hosts):
+        raise SetupError(f"only nodes may have the host name {NODE_NAME}: proxies verify it")
+    create_certificate(authority, folder, "node", SERVICE_NAME, hosts)
+
+
+def _valid_hosts(hosts: Iterable[str]) -> tuple[str, ...]:
     hosts = tuple(hosts)
     for host in hosts:
         try:
             parse_host(str(_general_name(host).value).removeprefix("*."))
         except ValueError as error:
             raise SetupError(f"{host!r} cannot be in a certificate: {error}") from None
-    create_certificate(authority, folder, "node", NODE_NAME, hosts)
+    return hosts
 
 
 def create_certificate(
@@ -202,7 +219,7 @@ def create_certificate(
     signer, signer_key = _load_authority(authority)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
-    purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    purposes = [] if common_name == SERVICE_NAME else [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = _builder(name, signer.subject, key.public_key(), days)
     if hosts:
         # nginx verifies all nodes against one name. A CA with name constraints may forbid ours.

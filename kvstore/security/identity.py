@@ -1,4 +1,4 @@
-"""The common names that certificates of nodes and of administrators have."""
+"""The common names of the certificates of nodes, administrators and services."""
 
 from __future__ import annotations
 
@@ -16,6 +16,12 @@ does, and no other certificate.
 
 ADMIN_NAME: Final = "kvstore-admin"
 """The certificate common name of administrators, who may do everything that a client can do."""
+
+SERVICE_NAME: Final = "kvstore-service"
+"""The certificate common name of gateways and model replicas, which gives no rights in the store.
+
+The cluster's authority signs it, so clients have to refuse it where they expect a node.
+"""
 
 
 def common_name(certificate: Mapping[str, Any] | None) -> str:

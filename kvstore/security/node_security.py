@@ -47,7 +47,7 @@ class NodeSecurity:
         audit_log: Path | None = None,
         node: str = "",
     ) -> None:
-        self.credentials = Credentials(certs) if certs is not None else None
+        self.credentials = Credentials(certs, is_node=True) if certs is not None else None
         self.insecure = insecure
         self.allows_plain = insecure or certs is None
         self.audit = AuditLog(audit_log, node)

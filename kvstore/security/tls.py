@@ -15,7 +15,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from kvstore.errors import BadRequest, SetupError
+from kvstore.errors import NOT_A_NODE, BadRequest, SetupError
+from kvstore.security.identity import SERVICE_NAME, common_name
 from kvstore.system.files import HAS_OWNERS, user_name
 from kvstore.system.paths import exists
 
@@ -38,6 +39,8 @@ class Credentials:
 
     Args:
         folder: The folder with ``ca.crt``, ``node.crt`` and ``node.key`` (`security.certificates`).
+        is_node: Whether to refuse a service's certificate, which only gateways and model replicas
+            can use.
 
     Attributes:
         server: The context for incoming connections of the native protocol. It accepts a client
@@ -54,13 +57,14 @@ class Credentials:
         SetupError: a file is missing, cannot be read, or does not match the other files.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_node: bool = False) -> None:
         from kvstore.security.expiry import WarningLog  # takes long to load
 
         self.refused = RefusedCertificates()
         self.unusable = ""
         self._log = WarningLog()
         self._folder = folder
+        self._is_node = is_node
         self._certificate_file = folder / "node.crt"
         self._files = [folder / name for name in _NODE_FILES]
         try:
@@ -103,9 +107,15 @@ class Credentials:
         return ""
 
     def _describe(self) -> tuple[Expiry, Trust]:
-        from kvstore.security.certificates import read_expiry, read_trust  # takes long to load
+        from kvstore.security import certificates  # takes long to load
 
-        return read_expiry(self._certificate_file), read_trust(self._certificate_file)
+        file = self._certificate_file
+        if self._is_node and certificates.read_certificate(file).name == SERVICE_NAME:
+            raise SetupError(
+                f"{file} is the certificate of a gateway or a model replica: a node needs one from "
+                "`kvstore certs node NAME --host HOST`"
+            )
+        return certificates.read_expiry(file), certificates.read_trust(file)
 
     def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, ssl.SSLContext]:
         """Read the certificate files, and create the node's three TLS contexts.
@@ -191,6 +201,33 @@ def client_context(folder: Path | None, *, as_admin: bool = True) -> ssl.SSLCont
     return context
 
 
+def refuse_service(channel: ssl.SSLObject | ssl.SSLSocket) -> None:
+    """Check after a handshake that a supposed node has not shown a service's certificate.
+
+    A service may share a host name with a node, and could then collect tokens and records. Other
+    common names are accepted, because a client may reach its cluster through a proxy.
+
+    Raises:
+        ssl.SSLCertVerificationError: the server is a gateway or a model replica.
+    """
+    if common_name(channel.getpeercert()) == SERVICE_NAME:
+        error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, NOT_A_NODE)
+        error.reason = "CERTIFICATE_VERIFY_FAILED"
+        error.verify_message = NOT_A_NODE
+        raise error
+
+
+class ChannelToNode(ssl.SSLObject):
+    """An ``sslobject_class`` that includes `refuse_service` in the handshake.
+
+    asyncio and aiohttp start to send as soon as the handshake ends, so a later check is too late.
+    """
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        refuse_service(self)
+
+
 class ReloadingContext(ssl.SSLContext):
     """A client TLS context that reloads its certificate files when they change.
 
@@ -199,7 +236,7 @@ class ReloadingContext(ssl.SSLContext):
 
     The class derives from `ssl.SSLContext` only because asyncio, aiohttp and urllib accept no other
     type. Connections use an inner context, so options set on this object have no effect, except for
-    ``sslsocket_class``.
+    ``sslsocket_class`` and ``sslobject_class``.
 
     Args:
         folder: The folder with ``ca.crt``, and for an administrator also ``admin.crt`` and
@@ -233,7 +270,9 @@ class ReloadingContext(ssl.SSLContext):
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
         """Create a TLS object over memory buffers (BIOs), with the current certificates."""
-        return self._current().wrap_bio(*arguments, **options)
+        context = self._current()
+        context.sslobject_class = self.sslobject_class
+        return context.wrap_bio(*arguments, **options)
 
     def _current(self) -> ssl.SSLContext:
         loaded_state, context = self._loaded  # one attribute, because threads share this object

@@ -16,7 +16,7 @@ from redis.exceptions import AuthenticationError, ResponseError
 from kvstore.client.address import parse_url
 from kvstore.redis.execution import turns
 from kvstore.redis.server import RedisServer
-from kvstore.security.certificates import create_node_certificate
+from kvstore.security.certificates import create_service_certificate
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import Credentials
 from kvstore.security.tokens import revoke_token
@@ -271,7 +271,7 @@ async def test_tls_with_a_certificate_that_is_renewed(certs, tmp_path, monkeypat
             await Redis(host="127.0.0.1", port=port, ssl=True, retry=ONCE).ping()
         with pytest.raises(exceptions.ConnectionError):
             await Redis(host="127.0.0.1", port=port, retry=ONCE).ping()
-        create_node_certificate(certs, served, ["127.0.0.1"])
+        create_service_certificate(certs, served, ["127.0.0.1"])
         while await serial() == first:
             pass
         await server.close()

@@ -60,7 +60,7 @@ class Site:
         self.token = re.search(r"KVSTORE_TOKEN=(\S+)", said)[1]
         nodes = ",".join(f"127.0.0.1:{port}" for port in self.ports)
         self.url = f"kv://{self.token}@{nodes}/?certs={self.client}&timeout={WAIT_S}"
-        self.shell(f"kvstore certs node gpu1 --host 127.0.0.1 --certs {self.certs}")
+        self.shell(f"kvstore certs service gpu1 --host 127.0.0.1 --certs {self.certs}")
         self.copy_files()
 
     def shell(self, commands):

@@ -80,7 +80,7 @@ def check_service(url, tokens, certs, folder):
 
     trusted = client_context(certs / "client")
     authority = shutil.copytree(certs, folder / "authority")
-    words = re.search("kvstore (certs node .*)", MANUAL)[1].replace("10.0.0.1", "127.0.0.1")
+    words = re.search("kvstore (certs service .*)", MANUAL)[1].replace("10.0.0.1", "127.0.0.1")
     assert command_here(*words.split(), "--certs", str(authority)).returncode == 0
     tls = ("--certs", str(authority / "gpu1"))
     with kvstore.connect(url("admin")) as db:
