@@ -60,9 +60,13 @@ class Services:
         self._parts = []
 
     def replica(self, model, *options, engine=ENGINE, timeout_s=WAIT_S):
-        part = self._start("serve", model, "--grace", "5s", *options, "--", *engine)
+        part = self.start_replica(model, *options, engine=engine)
         wait_for(lambda: part.has_logged("revision served"), "it serves a revision", timeout_s)
         return part
+
+    def start_replica(self, model, *options, engine=ENGINE):
+        """Start a replica without waiting for its engine."""
+        return self._start("serve", model, "--grace", "5s", *options, "--", *engine)
 
     def external(self, model, url, *options):
         """Start a replica for an engine that it does not start."""

@@ -31,7 +31,7 @@ from kvstore.serving.replica.engine_api import (
     Answer,
     EngineApi,
 )
-from kvstore.serving.replica.engine_process import EngineProcess
+from kvstore.serving.replica.engine_process import EngineProcess, exposure
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -58,6 +58,10 @@ class EngineFailed(Exception):
     """An inference engine did not start, or failed the tests that it must pass to serve."""
 
 
+class EngineExposed(Exception):
+    """Other machines might reach an engine that the replica has started, and bypass the gateway."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class EngineSettings:
     """How a replica starts or reaches its engine.
@@ -69,6 +73,7 @@ class EngineSettings:
         name: The engine's name for the model; empty to detect it.
         extra_names: Other models of the engine that callers may use, such as LoRA adapters.
         passes_token: Let the engine inherit the replica's access to the store.
+        is_insecure: Accept an engine from ``command`` even if it listens beyond loopback.
         start_s: The timeout for the engine's start, in seconds.
         silence_s: The engine is probed after this many seconds without output. This is also the
             timeout of the probe.
@@ -80,6 +85,7 @@ class EngineSettings:
     name: str = ""
     extra_names: Sequence[str] = ()
     passes_token: bool = False
+    is_insecure: bool = False
     start_s: float = 600.0
     silence_s: float = 300.0
 
@@ -169,6 +175,7 @@ class Engine:
 
         Raises:
             EngineFailed: the engine exited, timed out or gave a wrong answer. It has been stopped.
+            EngineExposed: the engine listens beyond loopback. It has been stopped.
         """
         if self._process:
             await self._process.start()
@@ -306,6 +313,9 @@ class Engine:
     async def _test_at_start(self, required_probe: Callable[[], str]) -> None:
         while not await self._find_probe():  # noqa: ASYNC110 - an engine can only be polled
             await asyncio.sleep(_LOADING_POLL_S)
+        # No earlier: while it loads, an engine in a container may ignore SIGTERM, and SIGKILL would
+        # end only `docker run`.
+        await self._require_loopback()
         required = required_probe()
         if required and required != self.probe:
             answer = await self._probe_until_not_busy(required)
@@ -316,6 +326,18 @@ class Engine:
                 )
         if self._folder is not None:
             await self._check(self._folder)
+
+    async def _require_loopback(self) -> None:
+        if self._process is None or self._settings.is_insecure:
+            return
+        why = await asyncio.to_thread(exposure, self._process.port)
+        if why and not await self.api.refuses_connections():  # a crash is reported as a crash
+            raise EngineExposed(
+                f"{why}, so other machines may be able to use it without an API key: add "
+                "`--host 127.0.0.1` to the engine's command, or publish a container's port with "
+                "`-p 127.0.0.1:{port}:8000`. If only trusted machines can connect, add "
+                "--insecure-engine before the `--`"
+            )
 
     async def _find_probe(self) -> bool:
         """Find a model name and an API path (one of `PROBES`) to use for health checks.

@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, urlencode
 import psutil
 
 from kvstore.client.lowlevel import parse_url
+from kvstore.common.setting_values import is_loopback, join_address
 from kvstore.errors import BadRequest
 from kvstore.serving.engine_guard import kill
 from kvstore.serving.replica.engine_output import OutputSummary, failure_cause
@@ -63,10 +64,11 @@ class EngineProcess:
     """
 
     def __init__(self, command: Sequence[str], folder: Path, *, passes_token: bool) -> None:
-        port = _free_port()
-        self.url: Final = f"http://{HOST}:{port}"
+        self.port: Final = _free_port()
+        self.url: Final = f"http://{HOST}:{self.port}"
         self._command = [
-            part.replace("{model}", str(folder)).replace("{port}", str(port)) for part in command
+            part.replace("{model}", str(folder)).replace("{port}", str(self.port))
+            for part in command
         ]
         self._environment = dict(os.environ) if passes_token else without_credentials(os.environ)
         program = Path(command[0])
@@ -155,6 +157,28 @@ def without_credentials(environment: Mapping[str, str]) -> dict[str, str]:
     settings = urlencode([(name, value) for name, value in parse_qsl(query) if name != "certs"])
     kept["KVSTORE_URL"] = f"kv://{hosts}?{settings}" if settings else f"kv://{hosts}"
     return kept
+
+
+def exposure(port: int) -> str:
+    """Return why other machines might reach an engine on ``port``; empty if they cannot.
+
+    Every listener on the port counts, whichever process owns it: a container's published port
+    belongs to the container runtime. Other ports do not count, because PyTorch opens its own on all
+    addresses whatever the engine's ``--host`` is.
+    """
+    try:
+        sockets = psutil.net_connections("tcp")
+    except psutil.AccessDenied:  # macOS shows only the sockets of this user's processes
+        processes = psutil.process_iter(["net_connections"], ad_value=())
+        sockets = [each for process in processes for each in process.info["net_connections"]]
+    addresses = [each.laddr for each in sockets if each.status == psutil.CONN_LISTEN]
+    hosts = sorted(address.ip for address in addresses if address and address.port == port)
+    if not hosts:  # a firewall rule forwards the port, for example
+        return f"this replica cannot see on which addresses the engine's port {port} is open"
+    for host in hosts:
+        if not is_loopback(host):
+            return f"the engine listens on {join_address(host, port)}"
+    return ""
 
 
 def _free_port() -> int:

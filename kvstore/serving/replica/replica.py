@@ -25,7 +25,13 @@ from kvstore.models.aio.trials import CANARY, AsyncTrials
 from kvstore.models.index import decode_index
 from kvstore.serving.records import TTL_S, ReplicaRecord, read, replica_key, rollout_lock_key
 from kvstore.serving.replica.copies import Copies
-from kvstore.serving.replica.engine import Engine, EngineFailed, EngineSettings, checks_of
+from kvstore.serving.replica.engine import (
+    Engine,
+    EngineExposed,
+    EngineFailed,
+    EngineSettings,
+    checks_of,
+)
 from kvstore.serving.replica.states import State, StateMachine
 
 if TYPE_CHECKING:
@@ -158,6 +164,10 @@ class Replica:
         Args:
             url: The URL at which gateways reach this replica.
             name: A name that no other replica has.
+
+        Raises:
+            EngineExposed: the first engine listens beyond loopback, and the replica has served no
+                other revision to which it could return.
         """
         self._url = url
         self._name = name
@@ -375,7 +385,12 @@ class Replica:
             self._stop_engine()
         await self._until_old_engines_ended()
         engine = Engine(self._settings, self._http, self.model, number, folder)
-        await engine.start(required_probe=lambda: "" if self._may_change_api(number) else probe)
+        try:
+            await engine.start(required_probe=lambda: "" if self._may_change_api(number) else probe)
+        except EngineExposed as error:
+            if self._last_engine is None and self._machine.last_served in (0, number):
+                raise  # the command is at fault, and each retry or fallback would open a port again
+            raise EngineFailed(str(error)) from error  # a rollout must not end all replicas in turn
 
         self._retire_engine()
         self.engine = engine

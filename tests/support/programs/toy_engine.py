@@ -10,6 +10,7 @@ the file are settings:
 
 ``delay_s``     the pause before each word
 ``broken``      the engine does not start
+``host``        the address to listen on; only in a network namespace of the test
 ``names``       it answers only to these names, as with ``--served-model-name``
 ``embeds``      it is an embedding model: it has /v1/embeddings and /v1/rerank, and no chat
 ``continues``   false: it refuses ``continue_final_message`` with 422, as transformers does
@@ -280,7 +281,7 @@ EMBEDDING = {"/v1/embeddings": Handler.embed, "/v1/rerank": Handler.rerank}
 if FACTS.pop("broken", False):
     sys.exit("this model is broken")
 ThreadingHTTPServer.request_queue_size = 128
-server = ThreadingHTTPServer(("127.0.0.1", int(PORT)), Handler)
+server = ThreadingHTTPServer((FACTS.pop("host", "127.0.0.1"), int(PORT)), Handler)
 if SIGTERM:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 try:
