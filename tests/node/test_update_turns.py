@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -144,7 +145,7 @@ async def test_a_blocking_caller_whose_function_raises_gives_up_its_turn(
         def change(value: int | None) -> int:
             if turns.open:
                 raise error
-            return rival.incr("k")
+            return Context().run(rival.incr, "k")
 
         with (
             kvstore.connect(url, timeout=WAIT_S) as db,

@@ -121,7 +121,7 @@ class SemaphoreMachine(WorkersMachine):
 
 
 class LockMachine(SemaphoreMachine):
-    """Either the clocks agree and some workers may not use `fence:`, or the clocks differ."""
+    """The clocks differ, and some workers may not use `fence:`."""
 
     PLACES = "waiting:{lock:l}:place:"
     KEYS = "lock:"
@@ -135,13 +135,12 @@ class LockMachine(SemaphoreMachine):
     def make(self, db):
         return recipes.lock(db, "l", ttl=TTL_S)
 
-    @initialize(restricted=st.sampled_from([1, 2, 0]))
+    @initialize(restricted=st.sampled_from([0, 1, 2]))
     def choose_tokens_and_clocks(self, restricted):
         for worker in self.workers[:restricted]:
             worker.forbidden_prefix = b"fence:"
-        if not restricted:
-            loops = [worker.task.get_loop() for worker in self.workers]
-            self.clock_errors_s = dict(zip(loops, [0, 0.1, 60], strict=True))
+        loops = [worker.task.get_loop() for worker in self.workers]
+        self.clock_errors_s = dict(zip(loops, [0, 0.1, 60], strict=True))
 
     def wall_clock_ns(self):
         error_s = self.clock_errors_s.get(asyncio.get_running_loop(), 0)
@@ -149,8 +148,9 @@ class LockMachine(SemaphoreMachine):
 
     def note_acquired(self, worker):
         super().note_acquired(worker)
-        assert self.recipes[worker].fence > self.fence, "a fence has not risen"
-        self.fence = self.recipes[worker].fence
+        if not self.workers[worker].forbidden_prefix:
+            assert self.recipes[worker].fence > self.fence, "a fence has not risen"
+            self.fence = self.recipes[worker].fence
 
     @rule(worker=workers, fault=faults)
     def change(self, worker, fault):

@@ -34,7 +34,7 @@ def test_the_last_fail_ends_the_hold(fault, request_number):
 @pytest.mark.parametrize(("slow", "fast"), [(0, 1), (0, 2), (2, 0)])
 def test_a_slow_owner_has_a_higher_fence_than_one_that_overtook_it(slow, fast, request_number):
     with running(LockMachine) as machine:
-        machine.choose_tokens_and_clocks(restricted=2)
+        machine.choose_tokens_and_clocks(restricted=0)
         machine.acquire(slow, timeout=None, fault=(Fault.DELAYED, request_number))
         machine.acquire(fast, timeout=0, fault=None)
         earlier = machine.recipes[fast].fence
@@ -63,13 +63,6 @@ def test_a_block_raises_only_after_an_outage_that_outlasts_its_hold(kind, outage
         machine.pass_time(outage_s, cut_off=0)
         machine.finish_calls()
     assert ends == [end]
-
-
-def test_a_lock_in_a_quiet_slot_is_acquired_with_one_write():
-    with running(LockMachine) as machine:
-        machine.acquire(0, timeout=None, fault=None)
-        hold = machine.recipes[0]._holders.newest
-        assert hold.version == hold.first_version
 
 
 @pytest.mark.parametrize("request_number", range(9))

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from kvstore.recipes import AsyncFailedJob, AsyncJob, AsyncLease, fence
+from kvstore.recipes import AsyncFailedJob, AsyncJob
+from kvstore.recipes.aio import lease
 from kvstore.recipes.aio.line import AsyncLine
 from tests.simulation.recipe_models.locks import LockMachine, SemaphoreMachine
 from tests.simulation.recipe_models.queues import QueueMachine
@@ -46,14 +47,9 @@ PLANTS = {
         (AsyncJob, "_fail", "finally:", "else:"),
         "an ended job stays held",
     ),
-    "an owner without the counter reads its clock early": (
+    "an owner trusts its clock": (
         LockMachine,
-        (AsyncLease, "_write", "_now_us(), is", "early, is", "put = ", "early = _now_us(); put = "),
-        "a fence has not risen",
-    ),
-    "an owner with the counter reads its clock early": (
-        LockMachine,
-        (fence, "_is_next_write", "==", ">="),
+        (lease, "acquire_with_fence", "max(fence, entry.value + 1)", "fence"),
         "a fence has not risen",
     ),
     "a cancelled waiter keeps its place": (
