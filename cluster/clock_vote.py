@@ -7,14 +7,15 @@ A node cannot tell which clock has jumped. After a suspend, the new wall time is
 monotonic clock is behind. So any jump voids all readings, and the node asks again.
 
 The median of three or more clocks lies between two right ones, if at most one is wrong. Of two
-clocks, the earlier is safe for expiry, and the later for new deadlines.
+clocks, the earlier is safe for expiry, and the later for new deadlines. But if the two are far
+apart, the later may keep a lock for days, so no key gets a deadline.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,6 +30,9 @@ millisecond, which a reading over the network is not."""
 DISAGREEMENT_MS: Final = 5_000
 """The time is unknown if the two middle clocks differ by more."""
 
+CONFLICT_MS: Final = 60_000
+"""Writes with a time to live are refused if the deciding clocks differ by more."""
+
 ROUND_TRIP_MS_MAX: Final = 2_000
 """A slower answer is no reading: it may have waited while this node was frozen."""
 
@@ -37,6 +41,14 @@ JUMP_MS: Final = 1_000
 
 assert ROUND_TRIP_MS_MAX <= 2 * JUMP_MS, "the error of a reading is no jump"
 assert 2 * TRUSTED_MS < DISAGREEMENT_MS, "a trusted clock can be behind at a write, and ahead later"
+
+
+class ClockConflict(NamedTuple):
+    """Two deciding clocks that are too far apart. None stands for the last known time."""
+
+    behind: NodeId | None
+    ahead: NodeId | None
+    apart_ms: int
 
 
 def votes[K](clocks: Mapping[K, int], machines: Mapping[K, str]) -> tuple[list[int], int]:
@@ -70,9 +82,11 @@ class ClockVote:
         self._middle: tuple[int, int] | None = None
         """The two middle offsets when the time was last known."""
         self._latest = 0
+        """The offset of the latest deciding clock."""
         self._waits_until_ms = 0
         self.peers: list[NodeId] = []
         self.is_known = False
+        self.conflict: ClockConflict | None = None
         self.must_ask = False
         """Set when the readings were voided. The caller resets it, and asks all `peers`."""
 
@@ -121,28 +135,42 @@ class ClockVote:
         self.is_known = has_majority and late - early <= DISAGREEMENT_MS
         if self.is_known:
             self._middle = early, late
-        self._latest = max(*cast, *(self._middle or cast))
+        deciding = [early, late]
+        if not has_majority and self._middle is not None:  # this node may have the only vote
+            deciding.append(self._middle[1])
+        earliest = min(deciding)
+        self._latest = max(deciding)
+        self.conflict = None
+        if (apart_ms := self._latest - earliest) > CONFLICT_MS:
+            nodes = {offset: node for node, offset in self._offsets.items()}
+            self.conflict = ClockConflict(nodes.get(earliest), nodes.get(self._latest), apart_ms)
         if len(cast) == voters:
             self._waits_until_ms = 0
 
     def read(self, now_ms: int, own_ms: int) -> tuple[int, int, bool]:
-        """Return the arguments for `SlotTable.set_time`.
+        """Return the times for `SlotTable.set_time`.
 
         Returns:
             The Unix time by which keys expire, or 0 if it is unknown. The Unix time from which a
-            new time to live counts. Whether writes with a time to live must wait for readings.
+            new time to live counts. Whether writes with a time to live are refused, because
+            readings are awaited or because of a `conflict`.
         """
         own = own_ms - now_ms
         if abs(own - self._offsets[self._me]) > JUMP_MS:
             self.restart(now_ms, own_ms)
         if not self.is_known or self._middle is None:
-            return 0, now_ms + max(own, self._latest), now_ms < self._waits_until_ms
+            start_ms = own_ms if abs(own - self._latest) <= TRUSTED_MS else now_ms + self._latest
+            return 0, start_ms, self.conflict is not None or self.is_waiting(now_ms)
         early, late = self._middle
         return (
             own_ms if abs(own - early) <= TRUSTED_MS else now_ms + early,
             own_ms if abs(own - late) <= TRUSTED_MS else now_ms + late,
             False,
         )
+
+    def is_waiting(self, now_ms: int) -> bool:
+        """Return whether readings are still expected after a start or a jump."""
+        return not self.is_known and now_ms < self._waits_until_ms
 
     def estimate(self, now_ms: int, own_ms: int) -> int:
         """Return the time for dates. While it is unknown, the last known time runs on."""

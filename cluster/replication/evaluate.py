@@ -57,13 +57,6 @@ Evaluation = tuple["list[Change] | None", Result]
 INTEGER_MIN = -(2**63)
 INTEGER_MAX = 2**63 - 1
 
-AWAITING_TIME = Failed(
-    Code.UNAVAILABLE,
-    "the node is comparing its clock with the others, which a time to live has to wait for; "
-    "nothing was written",
-    retry_after_ms=20,
-)
-
 
 def evaluate(op: Write, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     """Check the condition of the write ``op`` and compute its changes, without storing anything.

@@ -6,11 +6,13 @@ without peers, such as an embedded store, uses its own clock, and any thread may
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.clock_vote import ClockVote
+from kvstore.cluster.operations import CLOCKS, Code, Failed
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.common.log import get_logger
+from kvstore.common.units import human_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
@@ -20,6 +22,15 @@ if TYPE_CHECKING:
     from kvstore.node.clock import Clock
 
 log = get_logger(__name__)
+
+AWAITING_TIME: Final = Failed(
+    Code.UNAVAILABLE,
+    "the node is comparing its clock with the others, which a time to live has to wait for; "
+    "nothing was written",
+    retry_after_ms=20,
+)
+
+CONFLICT_RETRY_MS: Final = 250
 
 
 class ClusterClock:
@@ -37,12 +48,14 @@ class ClusterClock:
         self._me = me
         self._vote = ClockVote(me)
         self._ask: Callable[[NodeId], None] = lambda _: None
+        self._names: dict[NodeId, str] = {}
         self._has_warned = False
 
     def adopt(self, topology: Topology, given_up: Container[NodeId]) -> None:
         """Count the clocks of this topology's nodes, except those that were declared lost."""
         machines = {n.id: machine_of(n.address) for n in topology.nodes if n.id not in given_up}
         machines.setdefault(self._me, "")
+        self._names |= {node.id: node.name for node in topology.nodes}
         self._vote.set_members(machines, self.now_ms(), self.own.unix_ms())
 
     def start(self, ask: Callable[[NodeId], None]) -> None:
@@ -57,16 +70,33 @@ class ClusterClock:
         if self._vote.must_ask:
             self._ask_peers()
 
-    def read(self, now_ms: int) -> tuple[int, int, bool]:
-        """Return the times for the replication core; see `ClockVote.read`."""
+    def read(self, now_ms: int) -> tuple[int, int, Failed | None]:
+        """Return the arguments for `SlotTable.set_time`; see `ClockVote.read`."""
         own_ms = self.own.unix_ms()
         vote = self._vote
         if not vote.peers:
-            return own_ms, own_ms, False
-        times = vote.read(now_ms, own_ms)
+            return own_ms, own_ms, None
+        expiry_ms, start_ms, refuses_ttl = vote.read(now_ms, own_ms)
         if vote.must_ask:
             self._ask_peers()
-        return times
+        return expiry_ms, start_ms, self._ttl_refusal(now_ms) if refuses_ttl else None
+
+    def _ttl_refusal(self, now_ms: int) -> Failed:
+        conflict = self._vote.conflict
+        if conflict is None or self._vote.is_waiting(now_ms):
+            return AWAITING_TIME
+        detail = (
+            f"a time to live is refused, because {self._clock_of(conflict.ahead)} is "
+            f"{human_time(conflict.apart_ms)} ahead of {self._clock_of(conflict.behind)}, and no "
+            "majority of machines tells which is right. Correct the wrong clock, or start the "
+            "machines that are down; nothing was written"
+        )
+        return Failed(Code.UNAVAILABLE, detail, CONFLICT_RETRY_MS, CLOCKS)
+
+    def _clock_of(self, node: NodeId | None) -> str:
+        if node is None:
+            return "the cluster's last known time"
+        return f"the clock of {self._names.get(node, 'this node')}"
 
     def expiry_ms(self) -> int:
         """Return the Unix time by which keys expire; 0 while it is unknown."""
@@ -82,8 +112,9 @@ class ClusterClock:
         """Log when keys stop expiring, and when they expire again."""
         if self._vote.is_known and not self._has_warned:
             return
-        expiry_ms, _, is_waiting = self.read(self.now_ms())
-        if not (expiry_ms or is_waiting or self._has_warned):
+        now_ms = self.now_ms()
+        expiry_ms, _, _ = self.read(now_ms)
+        if not (expiry_ms or self._vote.is_waiting(now_ms) or self._has_warned):
             self._has_warned = True
             log.warning(
                 "keys do not expire on this node: the clocks disagree, or most machines have not "

@@ -63,7 +63,7 @@ def test_a_starting_node_waits_for_a_majority():
     assert node.error == 0
 
 
-@pytest.mark.parametrize("errors", [(DAY_MS, 0), (0, DAY_MS), (-DAY_MS, 0), (0, -DAY_MS)])
+@pytest.mark.parametrize("errors", [(60_000, 0), (0, 60_000), (-6_000, 0), (0, -6_000)])
 def test_two_clocks_that_disagree_expire_nothing_and_count_from_the_later(errors):
     node = Voter("ab")
     node.errors[:] = errors
@@ -71,11 +71,56 @@ def test_two_clocks_that_disagree_expire_nothing_and_count_from_the_later(errors
     assert (node.error, node.ttl_error) == (None, max(errors))
 
 
-def test_a_node_that_is_cut_off_counts_from_the_last_known_time():
+@pytest.mark.parametrize("error", [60_001, DAY_MS, -DAY_MS])
+@pytest.mark.parametrize("wrong", [0, 1])
+@pytest.mark.parametrize("machines", ["ab", "abc", "aaa", "abcde"])
+def test_two_clocks_that_are_far_apart_give_no_deadline_until_they_agree(machines, wrong, error):
+    node = Voter(machines)
+    node.errors[wrong] = error
+    node.hear(1)
+    node.now += ROUND_TRIP_MS_MAX
+    assert (node.error, node.ttl_error) == (None, None)
+    behind, ahead = (1 - wrong, wrong) if error > 0 else (wrong, 1 - wrong)
+    assert node.vote.conflict == (behind, ahead, abs(error))
+    node.errors[wrong] = 0
+    node.hear(1)
+    node.now += ROUND_TRIP_MS_MAX
+    assert (node.ttl_error, node.vote.conflict) == (0, None)
+
+
+@pytest.mark.parametrize("error", [DAY_MS, -DAY_MS])
+@pytest.mark.parametrize("wrong", [0, 1])
+def test_three_clocks_outvote_a_wrong_one_for_deadlines_although_they_are_a_minority(wrong, error):
+    node = Voter("abcdefg")
+    node.errors[wrong] = error
+    node.hear(1, 2)
+    node.now += ROUND_TRIP_MS_MAX
+    assert (node.error, node.ttl_error) == (None, 0)
+
+
+def test_a_majority_overrules_a_last_known_time_that_was_ahead():
+    node = Voter("ab")
+    node.errors[:] = DAY_MS, DAY_MS
+    node.hear(1)
+    node.errors[:] = 0, 10_000
+    node.hear(1)
+    assert (node.error, node.ttl_error) == (None, 10_000)
+
+
+@pytest.mark.parametrize(
+    ("error", "ttl_error"), [(-30_000, 0), (30_000, 30_000), (-DAY_MS, None), (DAY_MS, None)]
+)
+def test_a_node_that_is_cut_off_compares_its_clock_with_the_last_known_time(error, ttl_error):
     node = Voter("abc")
     node.hear(1, 2)
-    node.errors[0] = -DAY_MS
+    node.errors[0] = error
     assert node.ttl_error is None
+    node.now += ROUND_TRIP_MS_MAX
+    assert (node.error, node.ttl_error) == (None, ttl_error)
+
+
+def test_a_node_that_starts_alone_counts_from_its_own_clock():
+    node = Voter("abc")
     node.now += ROUND_TRIP_MS_MAX
     assert (node.error, node.ttl_error) == (None, 0)
 
@@ -125,7 +170,7 @@ def test_readings_from_before_a_pause_of_both_clocks_do_not_outvote_a_new_one():
     assert node.ttl_error is None
     node.hear(1)
     node.now += ROUND_TRIP_MS_MAX
-    assert (node.error, node.ttl_error) == (None, DAY_MS)
+    assert (node.error, node.ttl_error) == (None, None)
 
 
 def test_machines_that_join_and_never_answer_do_not_stop_expiry():
@@ -135,7 +180,7 @@ def test_machines_that_join_and_never_answer_do_not_stop_expiry():
 
 
 @pytest.mark.parametrize("machines", ["ab", "abc", "aaa", "abcd", "aabbc"])
-def test_one_wrong_clock_makes_no_key_expire_5_s_early(machines):
+def test_one_wrong_clock_makes_no_key_expire_5_s_early_or_get_a_far_deadline(machines):
     rng = Random(machines)
     for wrong in (0, len(machines) - 1):
         node = Voter(machines)
@@ -149,6 +194,7 @@ def test_one_wrong_clock_makes_no_key_expire_5_s_early(machines):
             ahead.append(node.error or 0)
             behind.append(node.ttl_error or 0)
         assert max(ahead) - min(behind) <= 5_000
+        assert max(behind) <= 65_000
 
 
 @pytest.mark.parametrize("unix_ms", [None, EPOCH_MS + DAY_MS])

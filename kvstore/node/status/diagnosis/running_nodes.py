@@ -6,7 +6,7 @@ from collections import defaultdict
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cluster.clock_vote import DISAGREEMENT_MS, TRUSTED_MS, votes
+from kvstore.cluster.clock_vote import CONFLICT_MS, DISAGREEMENT_MS, TRUSTED_MS, votes
 from kvstore.cluster.replication.slow_nodes import OUTLIER_SYNC_MS
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.common.units import human_bytes, human_time
@@ -127,15 +127,19 @@ def skewed_clocks(report: ClusterReport) -> list[Diagnosis]:
         fast = max(clocks, key=clocks.__getitem__)
         apart = human_time(clocks[fast] - clocks[slow])
         cause = f"The clocks of {join_names(sorted([slow, fast]))} are {apart} apart"
-    is_unknown = median_high(cast) - median > DISAGREEMENT_MS
+    apart_ms = median_high(cast) - median
+    if apart_ms > CONFLICT_MS:
+        effect = "No key expires, and writes with a time to live are refused"
+    elif apart_ms > DISAGREEMENT_MS:
+        effect = "No key expires, and new keys can expire that much too late"
+    else:
+        effect = "Keys expire by the median of the clocks, which another wrong clock can move"
     return [
         Diagnosis(
             "clocks",
             "problem",
             cause,
-            "No key expires, and new keys can expire that much too late"
-            if is_unknown
-            else "Keys expire by the median of the clocks, which another wrong clock can move",
+            effect,
             "correct the time, and run a time service (chrony, systemd-timesyncd) on all nodes",
             sorted(wrong),
         )

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.client.lowlevel import async_run_flow, cluster_time
-from kvstore.errors import VersionConflict
+from kvstore.errors import KVError, Unavailable, VersionConflict
 from tests.simulation.planted import clocks as planted
 from tests.simulation.runtime.calm_cluster import CalmCluster
 
@@ -96,7 +96,7 @@ def test_keys_that_are_written_as_all_clocks_jump_count_from_the_new_time():
 @pytest.mark.long
 def test_two_clocks_that_disagree_free_no_lock_and_lose_no_new_key():
     cluster, db = cluster_with_keys(nodes=2)
-    for error_ms in (DAY_MS, -DAY_MS):
+    for error_ms in (40_000, -40_000):
         jump(cluster, error_ms)
         write_new_keys(cluster, db)
         cluster.pass_time(2)
@@ -109,3 +109,56 @@ def test_two_clocks_that_disagree_free_no_lock_and_lose_no_new_key():
     assert cluster.call(db.count()) == len(OLD + NEW + BATCH)
     cluster.pass_time(TTL_S)
     assert cluster.call(db.get_many(OLD)) == {}
+
+
+def writes_with_ttl(db, key):
+    """Return a call for each way in which a key gets a deadline."""
+    options = {"ttl": 3, "timeout": 1}
+
+    async def put_in_transaction(tx):
+        await tx.get(key)
+        tx.put(key, 1, ttl=3)
+        tx.put(f"{key}-other", 1)
+
+    return [
+        lambda: db.put(key, 1, **options),
+        lambda: db.put(key, bytes(2 << 20), **options),
+        lambda: db.touch(key, **options),
+        lambda: db.incr(f"{key}-counter", **options),
+        lambda: db.batch({key: 1, f"{key}-other": 1}, **options),
+        lambda: db.transact(put_in_transaction, timeout=1),
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
+@pytest.mark.parametrize("balanced", [False, True], ids=["direct", "forwarded"])
+def test_no_key_gets_a_deadline_while_the_only_two_clocks_are_far_apart(error_ms, balanced):
+    cluster = CalmCluster(slot_count=8)
+    cluster.caller = cluster.another_caller(balanced=balanced)
+    db = cluster.caller.client
+    keys = dict.fromkeys(NEW[:6], 0)
+    cluster.call(db.put_many(keys))
+    cluster.machines[1].crash(silently=False)
+    jump(cluster, error_ms)
+    cluster.pass_time(10)
+
+    for key in keys:
+        for write in writes_with_ttl(db, key):
+            with pytest.raises(Unavailable, match=r"clock of n[13] is .* ahead of the clock of n"):
+                cluster.call(write())
+    with pytest.raises(KVError, match="ahead of the clock of n"):
+        cluster.call(db.put_many(keys, ttl=3, timeout=1))
+    assert cluster.call(db.count()) == len(keys)
+    assert cluster.call(db.get_many(keys)) == keys
+
+    cluster.call(db.put("large", bytes(2 << 20)))
+    cluster.call(db.batch(keys))
+    for key in keys:
+        cluster.call(db.incr(key))
+        cluster.call(db.put(key, 2, ttl="keep"))
+
+    jump(cluster, 0)
+    cluster.call(db.put_many(keys, ttl=3))
+    cluster.pass_time(4)
+    assert cluster.call(db.get_many(keys)) == {}
