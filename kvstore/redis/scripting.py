@@ -133,6 +133,7 @@ class Script:
                 now_ms=tx.now_ms,
                 now_us=self._processes.next_us(tx.now_ms),
                 is_time_known=tx.is_time_known,
+                ttl_refusal=tx.ttl_refusal,
                 run_s_max=SPECULATIVE_RUN_S_MAX if tx.missed else RUN_S_MAX,
             )
             self._run(tx, job)

@@ -9,6 +9,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from kvstore.client import AsyncClient
+from kvstore.cluster.operations import CLOCKS, Code, Failed
 from kvstore.common.redis_keys import tag_of
 from kvstore.errors import Unavailable
 from kvstore.node.clock import SystemClock
@@ -17,6 +18,7 @@ from kvstore.redis.storage import clock
 from kvstore.redis.storage.clock import Clock
 from tests.support.clocks import told_time
 from tests.support.redis_harness import running_gateways
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
@@ -90,12 +92,12 @@ async def test_commands_fail_until_the_first_measurement_succeeds(gateways, monk
 @pytest.mark.long
 async def test_no_deadline_deletes_a_key_while_two_clocks_disagree(gateways, monkeypatch):
     def disagreeing(self, _now_ms):
-        return 0, self.own.unix_ms() + 86_400_000, False
+        return 0, self.own.unix_ms() + 50_000, None
 
     monkeypatch.setattr(ClusterClock, "read", disagreeing)
     monkeypatch.setattr(ClusterClock, "expiry_ms", lambda _: 0)
     redis = await gateways.client(await gateways.open())
-    soon = int(time.time()) + 3_600
+    soon = int(time.time()) + 40
     await redis.mset(dict.fromkeys("abcde", 1))
     await redis.expireat("a", soon)
     await redis.set("b", 2, exat=soon)
@@ -103,3 +105,54 @@ async def test_no_deadline_deletes_a_key_while_two_clocks_disagree(gateways, mon
     await redis.expire("d", 0)
     await redis.pexpireat("e", 1)
     assert [await redis.exists(name) for name in "abcde"] == [1, 1, 1, 0, 0]
+
+
+def refuse_times_to_live(patch):
+    """Make the node behave as one of two whose clocks are far apart."""
+    refusal = Failed(Code.UNAVAILABLE, "the clock of n3 is 1d0h ahead", 250, CLOCKS)
+    patch.setattr(ClusterClock, "read", lambda self, _: (0, self.own.unix_ms(), refusal))
+    patch.setattr(ClusterClock, "expiry_ms", lambda _: 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_slept", [False, True])
+async def test_a_gateway_without_the_time_refuses_only_times_to_live(
+    gateways, monkeypatch, has_slept
+):
+    redis = await gateways.client(await gateways.open())
+    if has_slept:
+        await redis.set("key", 0)
+        time_ns = time.time_ns
+        monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3_600 * 10**9)
+    with monkeypatch.context() as conflict:
+        refuse_times_to_live(conflict)
+        assert await redis.set("key", 1)
+        for command in [
+            ("SET", "key", 2, "EX", 3),
+            ("SETEX", "key", 3, 2),
+            ("GETEX", "key", "PX", 3_000),
+            ("EXPIRE", "key", 3),
+            ("EVAL", "return redis.call('PEXPIRE', KEYS[1], 3000)", 1, "key"),
+            ("PUBLISH", "channel", "text"),
+        ]:
+            with pytest.raises(ResponseError, match="the clock of n3 is 1d0h ahead"):
+                await redis.execute_command(*command)
+        assert (await redis.get("key"), await redis.ttl("key")) == (b"1", -1)
+        assert await redis.expire("key", 0)
+    nodes = (await gateways.servers[0].gateway.realm()).store.clock
+    await until(lambda: nodes.is_known, "the gateway has the time, without a further command")
+    assert await redis.set("key", 2, ex=30)
+    entry_ms = await redis.pexpiretime("key")
+    assert abs(entry_ms - time.time_ns() // 10**6 - 30_000) < 1_000
+
+
+async def test_a_gateway_with_the_time_goes_on_while_the_nodes_refuse_times_to_live(
+    gateways, monkeypatch
+):
+    redis = await gateways.client(await gateways.open())
+    await redis.set("key", 1)
+    refuse_times_to_live(monkeypatch)
+    assert await redis.set("key", 2, ex=30)
+    assert await redis.publish("channel", "text") == 0
+    async with redis.pipeline() as pipeline:
+        assert await pipeline.watch("absent")

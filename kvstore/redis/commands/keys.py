@@ -86,6 +86,8 @@ def _expire(name: str, unit_ms: int, *, absolute: bool) -> Callable[..., bool]:
         head = tx.find(key)
         if head is None:
             return False
+        if given > 0 and not absolute:
+            tx.check_time()
         old = head.expires_at_ms
         if (
             (only_without and old)

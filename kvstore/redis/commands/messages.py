@@ -23,5 +23,6 @@ def publish(tx: Transaction, channel: bytes, text: bytes) -> Any:
         raise RedisError(
             f"ERR the message has {len(text):,} bytes, the limit is {STRING_BYTES_MAX:,}"
         )
+    tx.check_time()  # the stored message has a time to live
     tx.messages.append((channel, text))
     return tx.cache.listeners(channel)

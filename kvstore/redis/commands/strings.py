@@ -111,6 +111,8 @@ def expiry(tx: Transaction, name: str, text: bytes, what: str) -> int:
     at = number if name.endswith("AT") else tx.now_ms + number
     if number <= 0 or at > UNIX_MS_MAX:
         raise RedisError(f"ERR invalid expire time in '{what}' command")
+    if not name.endswith("AT"):
+        tx.check_time()
     return at
 
 

@@ -105,6 +105,7 @@ class Group:
         """
         self.tx = Transaction(self._cache, clock.now_ms())
         self.tx.is_time_known = clock.is_known
+        self.tx.ttl_refusal = clock.ttl_refusal
         self._results = {}
         self._bytes = 0
         self.left = set()

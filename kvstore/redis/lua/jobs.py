@@ -52,6 +52,7 @@ class Job(NamedTuple):
     now_ms: int
     now_us: int
     is_time_known: bool
+    ttl_refusal: str
     run_s_max: float
     """Time limit of the run."""
 

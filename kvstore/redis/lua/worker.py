@@ -112,6 +112,7 @@ class Worker:
         cache = CacheView({}, self._pages, self._listeners, cursors=GatewayCursors(self._ask))
         tx = Transaction(cache, job.now_ms)
         tx.is_time_known = job.is_time_known
+        tx.ttl_refusal = job.ttl_refusal
         self._tx = tx
         self._learn(job.state)
         answer = b""

@@ -43,12 +43,11 @@ async def watch(store: Store, tag: bytes, names: Sequence[bytes]) -> list[Watche
     versions = await read(store, tag, {*absent, ALL} if absent else ())
     new = [name for name, version in versions.items() if not version]
     if new:
+        await store.clock.refresh(tag)
+        ttl_ms = store.clock.ttl_field(ABSENCE_MS)
         version = await store.commit(
             [
-                *[
-                    Put(tag + ABSENCE + name, NOTHING, ttl_ms=ABSENCE_MS, expect=ABSENT)
-                    for name in new
-                ],
+                *[Put(tag + ABSENCE + name, NOTHING, ttl_ms=ttl_ms, expect=ABSENT) for name in new],
                 *[Check(tag + HEAD + name, ABSENT) for name in absent],
             ]
         )

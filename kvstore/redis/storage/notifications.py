@@ -75,7 +75,7 @@ async def prepare(
         # names are left out if they would make the record too long to commit.
         complete = Notification(gateway, messages, filled + deleted)
         if len(record := encode(complete)) <= VALUE_BYTES_MAX:
-            return [_put(tag, record, has_messages=bool(messages))]
+            return [_put(store, tag, record, has_messages=bool(messages))]
     if not tx.messages and not filled:
         return []
     record = encode(Notification(gateway, messages, filled))
@@ -83,14 +83,14 @@ async def prepare(
         overflow = await _store_overflow(store, tag, gateway, messages)
         room = VALUE_BYTES_MAX - len(encode(Notification(overflow, [], filled)))
         record = encode(Notification(overflow, _shortest(messages, room), filled))
-    return [_put(tag, record, has_messages=bool(messages))]
+    return [_put(store, tag, record, has_messages=bool(messages))]
 
 
-def _put(tag: bytes, record: bytes, *, has_messages: bool) -> Put:
+def _put(store: Store, tag: bytes, record: bytes, *, has_messages: bool) -> Put:
     if not has_messages:
         return Put(tag + NOTIFICATION, msgspec.Raw(record))
     key = tag + NOTIFICATION + secrets.token_hex(8).encode()
-    return Put(key, msgspec.Raw(record), ttl_ms=MESSAGES_TTL_MS)
+    return Put(key, msgspec.Raw(record), ttl_ms=store.clock.ttl_field(MESSAGES_TTL_MS))
 
 
 def decode(value: Any) -> Notification:
@@ -131,8 +131,9 @@ async def _store_overflow(store: Store, tag: bytes, gateway: bytes, messages: Me
     starts = range(0, len(data), PART_BYTES)
     overflow = Overflow(gateway, secrets.token_bytes(16), len(starts))
     values = (msgspec.Raw(encode(data[start : start + PART_BYTES])) for start in starts)
+    ttl_ms = store.clock.ttl_field(OVERFLOW_TTL_MS)
     for keys in _keys_by_request(tag, overflow):
-        await store.commit([Put(key, next(values), ttl_ms=OVERFLOW_TTL_MS) for key in keys])
+        await store.commit([Put(key, next(values), ttl_ms=ttl_ms) for key in keys])
     return overflow
 
 

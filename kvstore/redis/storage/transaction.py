@@ -129,6 +129,8 @@ class Transaction:
         self.now_ms: Final = now_ms
         self.is_time_known: bool = outer is None or outer.is_time_known
         """False if `now_ms` may be from a clock that is ahead (rule 50)."""
+        self.ttl_refusal: str = "" if outer is None else outer.ttl_refusal
+        """Why no deadline may count from `now_ms`; empty if one may."""
         self.begun_ms = now_ms
         """When the command ran for the first time."""
         self.outer: Final = outer
@@ -148,6 +150,11 @@ class Transaction:
         """The absence records in the read set."""
         self.missed: list[Missing] = [] if outer is None else outer.missed
         """All cache misses, including those whose exception a command has caught."""
+
+    def check_time(self) -> None:
+        """Raise `RedisError` if the gateway's time is not fit for a new deadline (rule 50)."""
+        if self.ttl_refusal:
+            raise RedisError(f"ERR {self.ttl_refusal}")
 
     def has_passed(self, at_ms: int) -> bool:
         """Return whether an expiry time has certainly passed. If not, the nodes will judge it."""
