@@ -20,6 +20,7 @@ from kvstore.common.log import get_logger
 from kvstore.common.setting_values import DISK_RESERVE_BYTES_MAX
 from kvstore.common.units import counted, human_bytes
 from kvstore.node.status.status_records import FULL, SPENT
+from kvstore.storage.engine import TableDamage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -133,6 +134,9 @@ class Health:
         Args:
             offered_bytes: The disk space taken by large values that this node has received, but not
                 yet added to its store. It is passed on to `check_space`.
+
+        Raises:
+            EngineError: the store takes no more writes, or must be rebuilt (`TableDamage`).
         """
         self._check_repairs()
         space = self._space
@@ -146,6 +150,10 @@ class Health:
             self.check_space(offered_bytes)
         if is_due:
             self._note_emptied()
+            if (
+                bad_block := self._table.reads.ctx.store.bad_block
+            ) and not self._rebuild_obstacle():
+                raise TableDamage(bad_block)  # R21
         # The space of an emptied slot is freed only after a flush. Other waiting copies cause none:
         # they may replace a bad block, which the compaction would meet (R21).
         needs_room = space.is_short or bool(self._emptied)
@@ -153,6 +161,20 @@ class Health:
         if now_ms - self._flushed_ms >= flush_interval_ms:
             self._flushed_ms = now_ms
             self._engine.flush(0 if needs_room else FLUSH_BYTES_MIN)
+
+    def _rebuild_obstacle(self) -> str:
+        """Return why a rebuild might be refused, which would stop the node; or ""."""
+        alone = (self._table.reads.ctx.me,)
+        if any(s and s.holds_state and s.config.members == alone for s in self._table.slots):
+            return "it has the only copy of some slots: take a backup, and replace the disk"
+        stats = self._engine.stats()
+        needed_bytes = stats.disk_bytes - stats.content_bytes
+        if self._space is not None and self._space.room_bytes <= needed_bytes:
+            return (
+                f"that needs {human_bytes(needed_bytes)} of free space besides the reserve: make "
+                "room, or replace the node (`kvstore replace`)"
+            )
+        return ""
 
     def _note_emptied(self) -> None:
         emptied = {slot.number for slot in self._table.slots if slot and slot.is_emptied}
@@ -221,6 +243,11 @@ class Health:
             copies = counted(self._repaired, "damaged copy", "damaged copies", commas=False)
             verb = "was" if self._repaired == 1 else "were"
             found.append(f"{copies} on this node {verb} replaced: check its disk and memory")
+        if self._table.reads.ctx.store.bad_block and (obstacle := self._rebuild_obstacle()):
+            found.append(
+                "a bad block prevents the repair of damaged copies. This node does not rebuild its "
+                f"store, because {obstacle}"
+            )
         if self._table.reads.ctx.store.is_expiry_index_damaged:
             found.append(
                 "the expiry index has a bad block, so expired keys may keep their space and "

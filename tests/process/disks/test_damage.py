@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -15,6 +15,7 @@ import kvstore
 from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure, Unavailable
 from kvstore.node.status.status_records import SPENT
 from kvstore.storage.engine import Table
+from kvstore.storage.keyspace import ABOVE_ALL
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes
 from tests.nemesis.damage import DamageReports
@@ -78,6 +79,41 @@ def test_a_flipped_bit_in_a_table_file_is_reported_and_repaired(filled: LocalClu
     assert "replaced: check its disk and memory" in output
     with kvstore.connect(filled.url, timeout=WAIT_S) as db:
         assert db.get_many(list(KEYS)) == KEYS
+
+
+SMALL_SLOTS = {f"key:{n}": Random(n).randbytes(100) for n in range(300)}
+"""With 64 slots, each block of a table file has several whole slots."""
+
+
+def start_with_bad_block(cluster: LocalCluster, db: Client) -> LocalNode:
+    bad = cluster.nodes[0]
+    db.put_many(SMALL_SLOTS)
+    wait_for(lambda: can_stop(cluster, "n2"), "all copies are up to date")
+    RocksEngine(stopped(bad)).close()
+    flip_in_table_of(bad.directory / "db", "default")
+    cluster.start_node(bad)
+    cluster.wait_ready(WAIT_S)
+    return bad
+
+
+@pytest.mark.long
+def test_slots_behind_a_bad_block_are_replaced_once(tmp_path: Path) -> None:
+    settings = ["--slot-count", "64", "--scrub-bytes-per-s", "64MiB"]
+    with running_cluster(tmp_path, extra=settings) as cluster:
+        with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+            bad = start_with_bad_block(cluster, db)
+
+            def is_rebuilt() -> bool:
+                assert figures(bad).get("repaired_total", 0) < 20, "slots are copied repeatedly"
+                return "the store was rebuilt" in bad.log_path.read_text()
+
+            wait_for(is_rebuilt, "the node gets rid of the bad block")
+            wait_for(lambda: not list(bad.directory.glob("damaged-*")), "all copies are whole")
+            assert dict(db.scan("key:")) == SMALL_SLOTS
+        assert bad.log_path.read_text().count("the store was rebuilt") == 1
+        with closing(RocksEngine(stopped(bad))) as engine:
+            rows = engine.scan(Table.RECORDS, b"", ABOVE_ALL, limit=1_000)
+        assert sum(b"key:" in key for key, _ in rows) == len(SMALL_SLOTS)
 
 
 @pytest.mark.long
