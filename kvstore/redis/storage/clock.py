@@ -78,7 +78,7 @@ class Clock:
         return self.now_us() // 1_000
 
     def ttl_field(self, ttl_ms: int) -> int:
-        """Return the `Put.ttl_ms` for a record of the gateway that may expire a little early or late.
+        """Return the `Put.ttl_ms` for an internal record that may expire a little early or late.
 
         It is a deadline if possible, which nodes accept even while their clocks are far apart.
         """
