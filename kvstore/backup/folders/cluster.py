@@ -72,6 +72,10 @@ class ClusterFolder:
             if cursor is None:
                 return
 
+    def sizes(self, folder: str) -> dict[str, None]:
+        """Return the names without sizes, because a backup verifies the content of these files."""
+        return dict.fromkeys(self.iter_names(folder))
+
     def first_missing(self, names: Iterable[str]) -> str | None:
         """Return the first of these files, in sorted order, that does not exist; or None."""
         missing = set(names)

@@ -48,6 +48,10 @@ class LocalFolder:
         with suppress(FileNotFoundError), os.scandir(self._path / folder) as entries:
             yield from (folder + entry.name for entry in entries if not entry.is_dir())
 
+    def sizes(self, folder: str) -> dict[str, None]:
+        """Return the names without sizes, because a backup verifies the content of these files."""
+        return dict.fromkeys(self.iter_names(folder))
+
     def first_missing(self, names: Iterable[str]) -> str | None:
         """Return the first of these files, in sorted order, that does not exist; or None."""
         return min((name for name in names if not exists(self._path / name)), default=None)

@@ -12,7 +12,7 @@ from kvstore.backup.folders.names import ENDING, MARKER, SUBFOLDERS
 from kvstore.errors import SetupError, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
 
@@ -50,7 +50,7 @@ class BackupFolder(Protocol):
     """How many files `read_ahead` reads concurrently."""
 
     reads_are_billed: bool
-    """Whether reading may cost money. Then a backup reuses files without verifying them."""
+    """Whether reading may cost money. Then a backup compares only the sizes of reused files."""
 
     @property
     def cluster_id(self) -> str:
@@ -61,6 +61,9 @@ class BackupFolder(Protocol):
 
     def iter_names(self, folder: str) -> Iterator[str]:
         """Like `names`, without holding them all. They come in any order, and may repeat."""
+
+    def sizes(self, folder: str) -> Mapping[str, int | None]:
+        """Like `names`, with each file's size. That may be None unless `reads_are_billed`."""
 
     def first_missing(self, names: Iterable[str]) -> str | None:
         """Return the first of these files, in sorted order, that does not exist; or None."""

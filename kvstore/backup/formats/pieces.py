@@ -9,7 +9,6 @@ Readers rely only on the index, so the sizes here may change without a new forma
 
 from __future__ import annotations
 
-from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +20,7 @@ from kvstore.backup.formats.encoding import compress, decode_rows, decompress, e
 from kvstore.errors import CorruptValue
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Mapping
 
     from kvstore.backup.folders.protocol import BackupFolder
     from kvstore.backup.formats.encoding import Row
@@ -79,11 +78,13 @@ class Cutter:
 class StoredPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An entry in a slot's index: refers to the file with one range of the slot's records.
 
-    ``digest`` is the SHA-256 of the file's content before compression.
+    ``digest`` is the SHA-256 of the file's content before compression. ``stored_bytes`` is the size
+    of the file, or None in an index of an earlier release.
     """
 
     first_key: bytes
     digest: bytes
+    stored_bytes: int | None = None
 
     @property
     def name(self) -> str:
@@ -140,10 +141,10 @@ class PieceWriter:
     Args:
         folder: Where the backup is.
         name: The name of the index file, which lists the other files.
-        existing: The names of the files that the folder already has.
+        existing: The files that the folder already has (`BackupFolder.sizes`).
     """
 
-    def __init__(self, folder: BackupFolder, name: str, existing: Container[str]) -> None:
+    def __init__(self, folder: BackupFolder, name: str, existing: Mapping[str, int | None]) -> None:
         self._folder = folder
         self._name = name
         self._existing = existing
@@ -152,24 +153,27 @@ class PieceWriter:
     def add(self, rows: list[Row]) -> None:
         """Write ``rows`` as one backup file, unless the folder already has that file."""
         content = encode_rows(rows)
-        piece = StoredPiece(rows[0][0], sha256(content).digest())
+        stored = compress(content)
+        piece = StoredPiece(rows[0][0], sha256(content).digest(), len(stored))
         self._pieces.append(piece)
-        if piece.name in self._existing:
-            if self._folder.reads_are_billed:
-                return
-            # Verify the file before reusing it, or all later backups would inherit its damage.
-            with suppress(CorruptValue):
-                piece.content(self._folder)
-                return
-        self._write(piece.name, content)
+        if not (piece.name in self._existing and self._is_intact(piece)):
+            self._folder.write(piece.name, [stored])
+
+    def _is_intact(self, piece: StoredPiece) -> bool:
+        """Check a file before it is reused, or all later backups would inherit its damage."""
+        if self._folder.reads_are_billed:
+            return self._existing[piece.name] == piece.stored_bytes
+        try:
+            piece.content(self._folder)
+        except CorruptValue:
+            return False
+        return True
 
     def finish(self) -> list[str]:
         """Write the index file that lists the slot's backup files.
 
         Return the name of the index file, followed by the names of the files that it lists.
         """
-        self._write(self._name, msgspec.msgpack.encode((self._name, self._pieces)))
+        index = msgspec.msgpack.encode((self._name, self._pieces))
+        self._folder.write(self._name, [compress(index)])
         return [self._name, *(piece.name for piece in self._pieces)]
-
-    def _write(self, name: str, content: bytes) -> None:
-        self._folder.write(name, [compress(content)])

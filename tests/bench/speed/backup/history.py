@@ -81,7 +81,7 @@ class GeneratedFolder:
         for slot in range(FOUNDING_SLOT_COUNT_DEFAULT):
             rows = {key: row for d in self._cycle for key, row in d.rows.get(slot, {}).items()}
             name = slot_file_name(slot, bytes(VERSION_BYTES), 1)
-            writer = PieceWriter(self._folder, name, ())
+            writer = PieceWriter(self._folder, name, {})
             writer.add(sorted(rows.items()))
             writer.finish()
             size = sum(len(key) + len(record) for key, record in rows.items())

@@ -438,3 +438,22 @@ def test_policies_that_forbid_deletes_or_presigned_requests(proxy, run, bucket):
     proxy.intercept = lambda request: "X-Amz-Expires" in request.path and DENIED
     assert "refuses presigned deletes" in run("backup --keep 1")
     assert sum(name.endswith(".backup") for name in bucket.names("")) == 1
+
+
+@pytest.mark.parametrize("body", [b"", b"<ListBucketResult/>"])
+def test_an_empty_answer_to_a_listing_is_an_error(proxy, run, bucket, body):
+    def answer_nothing(request):
+        return "list-type=2" in request.path and Response(200, body)
+
+    run("backup")
+    proxy.intercept = answer_nothing
+    for command in ("backup", "backup --list"):
+        assert "check AWS_ENDPOINT_URL" in run(command, status=2)
+    with pytest.raises(kvstore.KVError, match="incomplete"):
+        bucket.names_after("")
+
+
+def test_a_backup_outlasts_one_empty_answer_to_a_listing(proxy, run):
+    answers = iter([Response(200, b"")])
+    proxy.intercept = lambda request: "pieces%2F" in request.path and next(answers, None)
+    assert "retrying" in run("backup")
