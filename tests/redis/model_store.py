@@ -94,9 +94,13 @@ class ModelStore:
         self.fault_rate = 0.0
         self.clock = self
         self.is_known = True
+        self.ttl_refusal = ""
 
     def now_ms(self):
         return int(time.time() * 1_000)
+
+    def ttl_field(self, ttl_ms):
+        return ttl_ms
 
     async def refresh(self, tag):
         pass
