@@ -105,7 +105,10 @@ def service(folder: Path, name: str, hosts: tuple[str, ...]) -> None:
     from kvstore.security.certificates import create_service_certificate
 
     made = folder / name
+    is_replaced = (made / "node.crt").exists()
     create_service_certificate(folder, made, hosts)
+    if is_replaced:
+        click.echo(f"replaced the certificate of {name}; a node cannot use the new one", err=True)
     click.echo(f"made {made}/ca.crt, node.crt and node.key", err=True)
     click.echo(
         f"next: copy {made} to the machine, and start its gateways and replicas with --certs",

@@ -3,13 +3,15 @@
 A name proves little: ``vocab.key`` may be a vocabulary, and ``id_rsa`` has no suffix. So the
 content decides. A private key is a small text file with a key in the PEM format (RFC 7468), which
 OpenSSH, OpenPGP and the JSON credentials of cloud providers also use. Large and binary files are
-weights or data, even if they quote a key. Only PKCS #12 bundles are recognised by their names.
+weights or data, even if they quote a key. Only PKCS #12 bundles are recognised by their names. A
+file that holds just an access token counts as a private key too.
 """
 
 import re
 from pathlib import Path
 from typing import Final
 
+from kvstore.errors import TOKEN_PATTERN
 from kvstore.models.stored import StoredFile
 
 KEY_FILE_BYTES_MAX: Final = 65_536
@@ -35,6 +37,8 @@ def is_private_key(name: str, file: Path | StoredFile | bytes) -> bool:
         content = _content_if_small(file)
     except FileNotFoundError:  # it was just deleted, which the snapshot reports
         return False
+    if re.fullmatch(TOKEN_PATTERN.encode(), content.strip()):
+        return True
     return b"\0" not in content and _PEM_KEY.search(content) is not None
 
 

@@ -80,6 +80,11 @@ def test_the_version_of_an_absent_key_is_not_taken_for_no_condition(db):
     ):
         with pytest.raises(BadRequest, match=r"`if_absent=True`.*kvstore\.UNCONDITIONAL"):
             write()
+    for versions in None, {"seat": None}:
+        with pytest.raises(BadRequest, match=r"if_absent=\[key\].*kvstore\.UNCONDITIONAL"):
+            db.batch({"seat": "bob"}, if_version=versions)
+    with pytest.raises(VersionConflict):
+        db.batch({"seat": "bob"}, if_version=None, if_absent=["seat"])
     with pytest.raises(VersionConflict):
         db.put("seat", "bob", if_version=None, if_absent=True)
     assert db.get("seat") == "ada"

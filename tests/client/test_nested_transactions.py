@@ -1,6 +1,7 @@
 """Transactions and other calls inside the function of a transaction."""
 
 import asyncio
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from contextvars import Context
@@ -144,6 +145,35 @@ async def test_a_blocking_and_an_asyncio_client_are_refused_alike(shared_url):
                 with pytest.raises(BadRequest, match="has called another client of the store"):
                     await db.transact(lambda _, get=get: get("{u}money"))
             assert await db.transact(outside) == (100, 100)
+
+
+async def test_a_client_that_connects_for_its_watch_is_refused(shared_url):
+    async with kvstore.connect_async(shared_url) as db, kvstore.connect_async(shared_url) as second:
+        await db.count()
+        watch = second.watch("{u}")
+        with pytest.raises(BadRequest, match="another client"):
+            await db.transact(lambda _: second.get("{u}money"))
+        watch.close()
+
+
+def test_a_conflict_with_itself_is_noticed_through_another_client(shared_url):
+    def spoil(tx):
+        tx.put("{u}copy", tx.get("{u}count"))
+        with tx.outside():
+            second.incr("{u}count")
+
+    with kvstore.connect(shared_url) as db, kvstore.connect(shared_url) as second:
+        with pytest.raises(BadRequest, match="conflicts with itself"):
+            db.transact(spoil)
+        db.delete("{u}count")
+
+
+def test_a_copy_of_a_directory_is_another_store(tmp_path):
+    with kvstore.open(tmp_path / "today", durability="os") as db:
+        db.put("money", 1)
+    shutil.copytree(tmp_path / "today", tmp_path / "yesterday")
+    with kvstore.open(tmp_path / "today") as db, kvstore.open(tmp_path / "yesterday") as copy:
+        assert db.transact(lambda _: copy.count("money")) == 1
 
 
 def test_other_stores_and_backups_of_this_one_may_be_called(opened, shared_url, tmp_path):

@@ -214,6 +214,7 @@ PRIVATE_KEYS = {
     "signing.asc": pem("PGP PRIVATE KEY BLOCK", "\n"),
     "service-account.json": json.dumps({"private_key": pem("PRIVATE KEY")}),
     "values.yaml": "key: |\n  " + pem("PRIVATE KEY").replace("\n", "\n  "),
+    "shop.token": f"{'0a' * 6}.{'QUJD' * 11}\n",
     "client.p12": "0\0",
 }
 OTHER_FILES = {

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import kvstore
 from kvstore.common.log import get_logger
-from kvstore.errors import SetupError
 from kvstore.serving.ports import Port, background, listening
 from kvstore.serving.program import http_client, name_of, until_signal
-from kvstore.serving.replica.engine import EngineExposed, EngineSettings
 from kvstore.serving.replica.port import replica_app
 from kvstore.serving.replica.replica import Replica
+
+if TYPE_CHECKING:
+    from kvstore.serving.replica.engine import EngineSettings
 
 log = get_logger(__name__)
 
@@ -32,14 +33,11 @@ async def run_replica(
     ):
         replica = Replica(db, http, model, settings, grace_s=port.grace_s, **options)
         app = replica_app(replica)
-        try:
-            async with (
-                listening(app, port) as url,
-                background(replica.follow()) as following,
-                background(replica.run(url, name_of(url))) as running,
-            ):
-                log.info("replica runs", model=model, url=url)
-                await until_signal(following, running)  # a failure of either ends the replica
-                log.info("replica ends", model=model, url=url)
-        except EngineExposed as error:
-            raise SetupError(str(error)) from None
+        async with (
+            listening(app, port) as url,
+            background(replica.follow()) as following,
+            background(replica.run(url, name_of(url))) as running,
+        ):
+            log.info("replica runs", model=model, url=url)
+            await until_signal(following, running)  # a failure of either ends the replica
+            log.info("replica ends", model=model, url=url)

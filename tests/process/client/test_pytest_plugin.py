@@ -158,9 +158,9 @@ def test_afterwards():
 
 WITH_NEIGHBOURS = """
 from concurrent.futures import ProcessPoolExecutor
-import kvstore, pytest
+import os, kvstore, pytest
 
-db = kvstore.connect()
+db, REAL, ran = kvstore.connect(), os.environ["KVSTORE_URL"], []
 
 def forget():
     return kvstore.connect().delete("shop:customer")
@@ -188,6 +188,25 @@ def test_meant_for_real_data():
 
 def test_unrelated():
     assert 1 == 2
+
+@pytest.mark.kvstore_real_cluster
+class TestIntegration:
+    @classmethod
+    def setup_class(cls):
+        assert db.get("shop:customer") == "Ada"
+
+    @pytest.mark.parametrize("again", range(2))
+    def test_integration(self, again):
+        assert db.get("shop:customer") == "Ada"
+
+@pytest.fixture(scope="module")
+def _kvstore_dotenv():
+    os.environ["KVSTORE_URL"] = REAL
+    ran.append("dotenv")
+
+@pytest.mark.usefixtures("_kvstore_dotenv")
+def test_after_dotenv():
+    assert ran and not forget() and not db.delete("shop:customer")
 """
 
 WITH_THE_NAMES_OF_PYTEST_6 = """
@@ -201,7 +220,7 @@ sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", "-p", "kvstore.pytest_plug
 
 def run_pytest(folder, *arguments, **variables):
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
+        [sys.executable, "-m", "pytest", "-q", *arguments],
         cwd=folder,
         env=os.environ | variables,
         capture_output=True,
@@ -247,6 +266,7 @@ def test_a_shared_fixture_may_keep_all_its_tests_from_the_real_cluster(cluster, 
         (["-k", "computation or worker or unrelated"], "1 failed, 2 passed", False),
         (["-k", "forgetful"], "1 passed", False),
         (["test_shop.py::test_forgetful"], "1 passed", False),
+        (["-k", "integration or dotenv"], "3 passed", False),
         (["-k", "real_data"], "1 failed", True),
     ],
     ids=str,
@@ -260,6 +280,17 @@ def test_one_test_with_the_fixture_isolates_the_whole_run(
     assert db.get("shop:customer") == "Ada"
     assert summary in output, output
     assert ("`@pytest.mark.kvstore_real_cluster`" in output) == names_the_marker
+
+
+@pytest.mark.long
+def test_a_repetition_of_the_failed_tests_is_isolated_too(cluster, db, tmp_path):
+    db.put("shop:customer", "Ada")
+    (tmp_path / "test_one.py").write_text("def test_it(kvstore_db): pass")
+    test = "import kvstore\ndef test_it(): assert kvstore.connect().delete('shop:customer')"
+    (tmp_path / "test_other.py").write_text(test)
+    for arguments in [], ["--last-failed"]:
+        assert "1 failed" in run_pytest(tmp_path, *arguments, KVSTORE_URL=cluster.url)
+    assert db.get("shop:customer") == "Ada"
 
 
 @pytest.mark.long

@@ -52,7 +52,7 @@ def test_a_new_replica_stops_the_engine_and_exits(url, db, tmp_path, launcher):
     with services(url, tmp_path) as run:
         replica = run.start_replica("chat", "--insecure", engine=(*launcher, *ENGINE))
         wait_for(lambda: is_served_or_ended(replica), "the replica has decided")
-        assert replica.process.poll()
+        assert replica.process.poll() == 7  # which the systemd unit does not restart
     error = replica.log.read_text().splitlines()[-1]
     assert error.startswith("kvstore: the engine listens on 0.0.0.0:")
     assert "add `--host 127.0.0.1`" in error
