@@ -134,6 +134,8 @@ async def test_a_gateway_without_the_time_refuses_only_times_to_live(
             ("EXPIRE", "key", 3),
             ("EVAL", "return redis.call('PEXPIRE', KEYS[1], 3000)", 1, "key"),
             ("PUBLISH", "channel", "text"),
+            ("TIME",),
+            ("EVAL", "return redis.call('TIME')", 0),
         ]:
             with pytest.raises(ResponseError, match="the clock of n3 is 1d0h ahead"):
                 await redis.execute_command(*command)

@@ -20,7 +20,7 @@ from kvstore.common.log import get_logger
 from kvstore.common.setting_values import DISK_RESERVE_BYTES_MAX
 from kvstore.common.units import counted, human_bytes
 from kvstore.node.status.status_records import FULL, SPENT
-from kvstore.storage.engine import TableDamage
+from kvstore.storage.engine import NoSpace, TableDamage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -96,6 +96,8 @@ class Health:
         self._name_of = name_of
         self._clock = clock
         self._checked_ms = -CHECK_INTERVAL_MS
+        self._postponed = ""
+        """Describes a failure of the store for which this node does not stop."""
         self.check_at_bytes = inf
         """The value of `Engine.written_bytes` at which `check_space` is due; each check sets it."""
         self._flushed_ms = clock.now_ms()
@@ -150,10 +152,7 @@ class Health:
             self.check_space(offered_bytes)
         if is_due:
             self._note_emptied()
-            if (
-                bad_block := self._table.reads.ctx.store.bad_block
-            ) and not self._rebuild_obstacle():
-                raise TableDamage(bad_block)  # R21
+            self._check_store()
         # The space of an emptied slot is freed only after a flush. Other waiting copies cause none:
         # they may replace a bad block, which the compaction would meet (R21).
         needs_room = space.is_short or bool(self._emptied)
@@ -161,6 +160,25 @@ class Health:
         if now_ms - self._flushed_ms >= flush_interval_ms:
             self._flushed_ms = now_ms
             self._engine.flush(0 if needs_room else FLUSH_BYTES_MIN)
+
+    def _check_store(self) -> None:
+        """Stop the node if its store has failed, unless it serves reads better by waiting."""
+        bad_block = self._table.reads.ctx.store.bad_block
+        failure = self._engine.background_failure() or (
+            TableDamage(bad_block) if bad_block else None
+        )
+        self._postponed = ""
+        if isinstance(failure, NoSpace):
+            self._postponed = (
+                "the store cannot write its files, because the disk is full: make room"
+            )
+        elif isinstance(failure, TableDamage) and (obstacle := self._rebuild_obstacle()):
+            self._postponed = (
+                "a bad block prevents a compaction or the repair of damaged copies. This node "
+                f"does not rebuild its store, because {obstacle}"
+            )
+        elif failure is not None:
+            raise failure  # R21
 
     def _rebuild_obstacle(self) -> str:
         """Return why a rebuild might be refused, which would stop the node; or ""."""
@@ -243,11 +261,8 @@ class Health:
             copies = counted(self._repaired, "damaged copy", "damaged copies", commas=False)
             verb = "was" if self._repaired == 1 else "were"
             found.append(f"{copies} on this node {verb} replaced: check its disk and memory")
-        if self._table.reads.ctx.store.bad_block and (obstacle := self._rebuild_obstacle()):
-            found.append(
-                "a bad block prevents the repair of damaged copies. This node does not rebuild its "
-                f"store, because {obstacle}"
-            )
+        if self._postponed:
+            found.append(self._postponed)
         if self._table.reads.ctx.store.is_expiry_index_damaged:
             found.append(
                 "the expiry index has a bad block, so expired keys may keep their space and "

@@ -154,6 +154,8 @@ class Worker:
         name, *arguments = texts
         lowered = name.decode("latin-1").lower()
         if lowered == "time":
+            if self._job.ttl_refusal:  # a script may compute a deadline from it
+                raise RedisError(f"ERR {self._job.ttl_refusal}")
             return [b"%d" % part for part in divmod(self._job.now_us, 1_000_000)]
         if lowered == "ping" and not arguments:
             return PONG

@@ -73,6 +73,8 @@ async def time_(session: Session) -> Any:
     assert session.realm is not None
     clock = session.realm.store.clock
     await clock.refresh(tag_of(session.number))
+    if clock.ttl_refusal:  # the caller may compute a deadline from it
+        raise RedisError(f"ERR {clock.ttl_refusal}")
     now_us = clock.now_us()
     return [b"%d" % (now_us // 1_000_000), b"%d" % (now_us % 1_000_000)]
 

@@ -261,6 +261,29 @@ def test_a_node_with_a_full_disk_refuses_writes_and_serves_reads(tmp_path: Path)
 
 
 @pytest.mark.long
+def test_a_node_that_is_only_read_outlasts_a_disk_that_others_fill(tmp_path):
+    def problems():
+        return command_here("status", url=cluster.url).stdout.replace("\n", " ")
+
+    with small_disk(tmp_path / "disk", SMALL_DISK_BYTES) as is_small:
+        if not is_small:
+            pytest.skip("a small disk needs root")
+        with (
+            running_cluster(tmp_path / "disk", nodes=1, extra=SMALL) as cluster,
+            kvstore.connect(cluster.url, timeout=WAIT_S) as db,
+        ):
+            db.put_many(KEYS)
+            ballast = tmp_path / "disk" / "ballast"
+            with pytest.raises(OSError, match="No space"):
+                ballast.write_bytes(bytes(SMALL_DISK_BYTES))
+            wait_for(lambda: "cannot write its files" in problems(), "a flush has failed")
+            assert db.get("key:1") == KEYS["key:1"]
+            ballast.unlink()
+            wait_for(lambda: "no problems" in problems(), "the store has recovered")
+            db.put("key:1", 1)
+
+
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mib", [300, pytest.param(1_024, marks=pytest.mark.longest)])
 def test_deletes_free_a_disk_that_writes_alone_have_filled(tmp_path: Path, mib: int) -> None:
