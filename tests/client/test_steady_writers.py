@@ -1,6 +1,8 @@
 """A read-only transaction within one tag finishes beside writers that never rest (rule 29)."""
 
+import asyncio
 from contextlib import asynccontextmanager
+from contextvars import Context
 from itertools import count
 
 import pytest
@@ -19,7 +21,8 @@ async def beside_a_writer(cluster, monkeypatch):
     """Yield a client, before each of whose requests another client writes all `PRESENT` keys."""
 
     async def exchange(sends, deadline):
-        await writer.batch(dict.fromkeys(PRESENT, next(values)))
+        write = writer.batch(dict.fromkeys(PRESENT, next(values)))
+        await asyncio.create_task(write, context=Context())
         return await real(sends, deadline)
 
     url, values = f"kv://{cluster.sites[0].address}", count()

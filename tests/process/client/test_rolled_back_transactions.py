@@ -26,7 +26,8 @@ def test_reads_are_consistent_after_a_rollback(tmp_path):
     def read_around_a_write(tx):
         first = tx.get("{t}a")
         if first == 0:
-            write(1)
+            with tx.outside():
+                write(1)
         return first, tx.get("{t}b")
 
     cluster = make_cluster(tmp_path / "nodes", 1, ["--slot-count", "16"])

@@ -17,6 +17,7 @@ runs of a seed can be compared.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import hashlib
 import heapq
 import inspect
@@ -34,7 +35,6 @@ from kvstore.storage.engine import EngineError
 from tests.simulation.runtime.network import Listener
 
 if TYPE_CHECKING:
-    import contextvars
     from collections.abc import Callable, Coroutine
 
     from tests.simulation.runtime.network import Network
@@ -187,8 +187,8 @@ class Process:
             events._set_running_loop(before)
 
     def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task from outside."""
-        return self.run_within(lambda: self.create_task(coroutine))
+        """Start a task from outside. As in another process, it has none of the caller's context."""
+        return self.run_within(lambda: self.create_task(coroutine, context=contextvars.Context()))
 
     def block(self, seconds: float) -> None:
         """Let the running callback take this much longer.
