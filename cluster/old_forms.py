@@ -20,7 +20,6 @@ a batch with ranges                it ends with `RANGES_MARK`          no mark
 a range that has changed           a `Conflict` with that mark         `Conflict.changed_range`
 a stamp that a node does not know  the same, without an index          `Conflict.has_unknown_stamp`
 the cause of a failure             the text of `Failed.detail`         `Failed.reason`
-the wait in a node's queue         a number in that text               `Failed.queue_wait_ms`
 =================================  ==================================  ===========================
 
 The properties `Touch.lifetime_ms`, `Incr.step`, `Put.absolute_expiry_ms`, `Scan.keys_max` and
@@ -29,7 +28,6 @@ The properties `Touch.lifetime_ms`, `Incr.step`, `Put.absolute_expiry_ms`, `Scan
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -89,8 +87,6 @@ _REASON_OF_TEXT: Final = {
     TOO_MANY_TRANSACTIONS: BACKLOG,
     f"{TOO_MANY_TRANSACTIONS}; nothing was written": BACKLOG_TIMEOUT,
 }
-
-_QUEUE_WAIT: Final = re.compile(r"to wait ([0-9][0-9,]{0,10}) ms")
 
 
 def touch_if(key: bytes, ttl_ms: int, expect: bytes | None) -> Touch:
@@ -166,10 +162,3 @@ def reason_in(result: object) -> str:
     if not result.reason and result.detail.startswith(NODE_OVERLOADED):
         return QUEUE_FULL
     return _REASON_OF_TEXT.get(result.detail, result.reason)
-
-
-def queue_wait_ms(refusal: Failed) -> int:
-    """Return the `Failed.queue_wait_ms` of a refusal's plain form."""
-    if refusal.queue_wait_ms or not (found := _QUEUE_WAIT.search(refusal.detail)):
-        return refusal.queue_wait_ms
-    return int(found[1].replace(",", ""))

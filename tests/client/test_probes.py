@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.client.exchange import Send, TimedOut
-from kvstore.client.transport import socket_connection, sockets, witnesses
+from kvstore.client.transport import failover, socket_connection, sockets
 from kvstore.client.transport.probes import Probes
 from kvstore.cluster.operations import Absent, Get
 from kvstore.wire.protocol import Request, Response, RouteQuery
@@ -36,9 +36,10 @@ class QuietNode(FakeCluster):
 
 @pytest.fixture
 def transport(monkeypatch):
-    monkeypatch.setattr(socket_connection, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(failover, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(failover, "STEP_S", 0.01)
     monkeypatch.setattr(socket_connection, "OVERDUE_S_MIN", 0.0)
-    monkeypatch.setattr(witnesses, "OVERDUE_S_MIN", 0.0)
+    monkeypatch.setattr(failover, "OVERDUE_S_MIN", 0.0)
     with closing(sockets.SocketTransport(connect_timeout=WAIT_S)) as transport:
         yield transport
 
@@ -85,4 +86,4 @@ def test_answers_to_probes_do_not_prolong_an_attempt(transport):
 def test_a_probe_asks_only_for_the_changes_since_the_last_one():
     probes = Probes()
     probes.note_answer(replace(table(), source=7, version=3))
-    assert probes.check(1, has_progress=False) == RouteQuery(0, source=7, since=3)
+    assert probes.begin(requests=1) == RouteQuery(0, source=7, since=3)

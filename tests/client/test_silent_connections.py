@@ -122,8 +122,8 @@ def with_idle_connections(node, monkeypatch):
     with kvstore.connect(node.url, timeout=WAIT_S) as db:
         db.put("key", 1)
         with monkeypatch.context() as patch, ThreadPoolExecutor(THREADS) as threads:
+            patch.setattr(retry, "RESPONSE_S", WAIT_S)
             patch.setattr(retry, "ATTEMPT_S", WAIT_S)
-            patch.setattr(retry, "LONG_ATTEMPT_S", WAIT_S)
             patch.setattr(fake_cluster._Service, "on_frame", answer_all_threads_together)
             assert list(threads.map(db.get, ["key"] * THREADS)) == [1] * THREADS
         monkeypatch.setattr(SocketConnection, "try_probe", note_probe)

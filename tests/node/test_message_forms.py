@@ -179,6 +179,6 @@ def test_the_refusal_of_a_queue_has_both_forms():
     admission = Admission(lambda: 0)
     admission.wait_ms = 1_234
     sent = admission._new_overload_error()
+    assert "to wait 1,234 ms" in sent.detail  # the asyncio client of 0.13 reads this number
     for form in Failed(sent.code, sent.detail), replace(sent, detail="other words"):
         assert reason_of(form) is Reason.NODE_QUEUE
-        assert old_forms.queue_wait_ms(form) == 1_234

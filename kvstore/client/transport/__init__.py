@@ -6,7 +6,7 @@
     one connection         socket_connection   stream_connection       greeting, epochs
     connecting             connecting          dialling                names
     waiting for a node     fifo_semaphore      flow_control, permits   queueing
-    waiting for replies    polling             deliveries              silence, probes
+    waiting for replies    polling             deliveries              failover, probes, silence
     TLS                    tls_socket
     watches                socket_links        stream_links            watch_decoder
 

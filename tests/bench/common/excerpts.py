@@ -22,6 +22,9 @@ EXCERPTS: Final = {
         ("ringkv", "ringkv, shared", "diskcache", "sqlite3", "LMDB"),
     ),
     "failover": Excerpt(r"nothing|kill -9|freeze|rolling", ("gap, ms", "longest write, ms")),
+    "fleet": Excerpt(
+        columns=("successes a second", "failed, %", "unknown, %", "median latency, s")
+    ),
     "growth": Excerpt(),
     "large-slot": Excerpt(
         r".*; (no fault|4 breaks)", ("faults", "seconds", "longest write, s", "source's peak, MiB")

@@ -49,8 +49,9 @@ class Case:
         else:
             load = f"{self.rate:g}x" if self.closed_loop else f"{self.rate:,.0f} a second"
         nodes = f", {self.nodes} nodes" if self.nodes > 1 else ""
+        clients = f", {self.clients} clients" if self.calls == "puts" and self.clients > 64 else ""
         disk = "" if self.cpu_share else ", slow disk"
-        return f"{self.calls}{nodes}{disk}: {load}"
+        return f"{self.calls}{nodes}{clients}{disk}: {load}"
 
     def times(self, *factors: float) -> list[Case]:
         """Return open loops at multiples of this closed loop's rate."""
@@ -109,6 +110,7 @@ class Part:
 
 _PUTS: Final = Case("puts", tasks=384)
 _PUTS_ON_THREE: Final = replace(_PUTS, nodes=3)
+_FLEET: Final = Case("puts", tasks=500, clients=500, nodes=3, seconds=12)
 _BATCHES: Final = Case("batches", tasks=32, keys_per_call=20)
 _BATCHES_ON_THREE: Final = replace(_BATCHES, nodes=3)
 _HTTP: Final = Case("HTTP puts", tasks=64)
@@ -132,6 +134,7 @@ PARTS: Final = {
     "one-node": Part([_PUTS, *_PUTS.times(2, 5)], runs=5),
     "plot": Part([*_PUTS.times(0.25, 0.5, 1), *CURVES["etcd"]]),  # the rest: one-node
     "three-nodes": Part([_PUTS_ON_THREE, *_PUTS_ON_THREE.times(2, 5)], runs=5),
+    "fleet": Part([_FLEET, *_FLEET.times(1, 2, 5)]),
     "batches": Part([_BATCHES, *_BATCHES.times(2, 5)], runs=5),
     "bursts": Part([replace(case, clients=clients) for case in _BURSTS for clients in (4, 64)]),
     "slow-disk": Part([Case("puts", rate=8_000, cpu_share=None)]),

@@ -26,6 +26,7 @@ TABLES: Final = {
         *("one-node", "three-nodes", "batches", "three-node-batches"),
         *("http", "threads", "slow-disk"),
     ),
+    "fleet": ("fleet",),
     "bursts": ("bursts",),
 }
 """The parts in each table."""
@@ -69,6 +70,7 @@ def row(case: Case, runs: list[Run]) -> dict[str, str]:
             for each in figures
             if case.closed_loop
         ),
+        "failed, %": _spread((100 * each.failed / each.calls for each in figures), digits=1),
         "unknown, %": _spread((100 * each.unknown / each.calls for each in figures), digits=1),
         "median latency, s": _spread((each.median_s for each in figures), digits=1),
         "later failures": _spread(each.later_failed for each in figures if each.later_calls),

@@ -20,7 +20,7 @@ def without_backoff(caller):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("workers", "keys"), [(110, 1), (3, 150)])
+@pytest.mark.parametrize(("workers", "keys"), [(110, 1), (6, 150)])
 @pytest.mark.parametrize("counts_exempt", [True, False])
 def test_a_light_client_is_served_beside_workers_that_do_not_back_off(
     monkeypatch, workers, keys, counts_exempt

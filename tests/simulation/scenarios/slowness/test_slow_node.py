@@ -54,7 +54,7 @@ def test_the_others_take_the_slots_of_a_node_behind_a_congested_link():
     cluster = CalmCluster(SLOTS)
     *healthy, slow = cluster.machines
     slow.network.bytes_per_s[slow.host] = 100_000
-    values = dict.fromkeys(KEYS, Random(0).randbytes(20_000))
+    values = dict.fromkeys(KEYS, Random(0).randbytes(40_000))  # twice what the link carries
     for _ in range(15):
         cluster.caller.process.spawn(cluster.caller.client.put_many(values, timeout=300))
         cluster.pass_time(1)

@@ -1,12 +1,14 @@
-"""A blocking client repeats a late request only if it has a sign that its node has failed."""
+"""A client repeats a late request only if it has a sign that its node has failed."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 import kvstore
-from kvstore.client.transport import socket_connection, sockets, witnesses
+from kvstore.client.transport import failover, socket_connection, sockets, stream_connection
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.wire.protocol import Hello, Request, RouteQuery
 from tests.support import fake_cluster
@@ -52,15 +54,15 @@ class HoldingCluster(FakeCluster):
 
 @pytest.fixture
 def cluster(monkeypatch):
-    for module in (witnesses, socket_connection):
+    for module in (failover, socket_connection, sockets, stream_connection):
         monkeypatch.setattr(module, "OVERDUE_S_MIN", 0.02)
     with HoldingCluster(monkeypatch) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def db(cluster):
-    with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+def db(cluster, connect):
+    with connect(cluster.url, timeout=WAIT_S) as db:
         db.put_many(dict.fromkeys(KEYS, 0))
         cluster.requests.clear()
         cluster.asked.clear()
@@ -71,7 +73,7 @@ def db(cluster):
 def test_a_late_request_is_not_repeated_while_nobody_suspects_its_node(
     cluster, db, monkeypatch, are_witnesses_late
 ):
-    monkeypatch.setattr(witnesses, "PAUSE_S", 0.01)
+    monkeypatch.setattr(failover, "PAUSE_S", 0.01)
     connections = cluster.connections
     cluster.holds = lambda node, frame: are_witnesses_late or isinstance(frame, Request)
     with ThreadPoolExecutor(1) as thread:
@@ -108,18 +110,21 @@ def test_a_call_leaves_a_node_whose_slots_the_others_have_taken_over(cluster, db
 def test_a_healthy_node_may_lead_nothing(cluster, primaries, is_tunnel):
     routes = replace(cluster.routes(), primaries=primaries)
     node = routes.nodes[0]
-    assert not witnesses.reports_failure(routes, node.id, "tunnel:1" if is_tunnel else node.address)
+    address = "tunnel:1" if is_tunnel else node.address
+    late = SimpleNamespace(address=address, greeting=SimpleNamespace(node=node.id))
+    assert not failover.reports_failure(routes, late)
 
 
 def test_a_call_leaves_a_connection_that_the_kernel_knows_to_be_broken(cluster, db, monkeypatch):
     cluster.holds = lambda node, frame: node == 0
-    monkeypatch.setattr(socket_connection, "is_known_broken", lambda sock: bool(cluster.held))
+    for module in (socket_connection, stream_connection):
+        monkeypatch.setattr(module, "is_known_broken", lambda sock: bool(cluster.held))
     assert db.incr(KEYS[0], timeout=3) == 1
 
 
-def test_a_node_is_not_its_own_witness_under_another_name(cluster):
+def test_a_node_is_not_its_own_witness_under_another_name(cluster, connect):
     url = f"kv://{cluster.addresses[0].replace('127.0.0.1', 'localhost')}"
-    with kvstore.connect(url, timeout=WAIT_S) as db:
+    with connect(url, timeout=WAIT_S) as db:
         db.put(KEYS[0], 0)
         cluster.asked.clear()
         cluster.holds = lambda node, frame: node == 0 and not isinstance(frame, Hello)
@@ -129,15 +134,15 @@ def test_a_node_is_not_its_own_witness_under_another_name(cluster):
 
 
 def test_questions_begin_later_from_a_late_witness_until_a_quick_answer(cluster, db, monkeypatch):
-    transport = db._driver.transport
+    rule = db._driver.transport.failover
     cluster.holds = lambda node, frame: True
     with ThreadPoolExecutor(1) as thread:
         call = thread.submit(db.incr, KEYS[0])
-        wait_for(lambda: transport._overdue_s > witnesses.OVERDUE_S_MIN, "a witness is late")
+        wait_for(lambda: rule.overdue_s > failover.OVERDUE_S_MIN, "a witness is late")
         cluster.release()
         call.result()
-    assert transport._overdue_s > 0.5
-    wait_for(lambda: db.incr(KEYS[0]) and transport._overdue_s < 0.5, "an answer is quick")
+    assert rule.overdue_s > 0.5
+    wait_for(lambda: db.incr(KEYS[0]) and rule.overdue_s < 0.5, "an answer is quick")
 
 
 def test_a_witness_is_asked_although_batches_hold_all_its_connections(cluster, monkeypatch):
@@ -149,11 +154,11 @@ def test_a_witness_is_asked_although_batches_hold_all_its_connections(cluster, m
         assert db.get(KEYS[1]) == 1
 
 
-def test_the_first_witness_is_in_another_zone(cluster):
+def test_the_first_witness_is_in_another_zone(cluster, connect):
     routes = cluster.routes()
     nodes = [replace(node, zone=zone) for node, zone in zip(routes.nodes, "aab", strict=True)]
     cluster.routes = lambda frame_id: replace(routes, id=frame_id, nodes=nodes)
-    with kvstore.connect(cluster.url, timeout=WAIT_S) as db, ThreadPoolExecutor(1) as thread:
+    with connect(cluster.url, timeout=WAIT_S) as db, ThreadPoolExecutor(1) as thread:
         for key in reversed(KEYS):
             db.put(key, 0)
         cluster.holds = lambda node, frame: isinstance(frame, Request)
@@ -165,7 +170,7 @@ def test_the_first_witness_is_in_another_zone(cluster):
     assert cluster.asked[0] == 2
 
 
-def test_a_load_balancer_leads_to_a_witness(cluster, monkeypatch):
+def test_a_load_balancer_leads_to_a_witness(cluster, connect, monkeypatch):
     """Only the URL's address can be reached, and each connection to it gets the next node."""
     url = f"kv://{cluster.addresses[0]}"
     with reserved_port() as closed:
@@ -177,8 +182,55 @@ def test_a_load_balancer_leads_to_a_witness(cluster, monkeypatch):
             accept(service, transport)
 
         monkeypatch.setattr(fake_cluster._Service, "connection_made", balance)
-        with kvstore.connect(url, timeout=WAIT_S) as db:
+        with connect(url, timeout=WAIT_S) as db:
             db.put(KEYS[0], 0)
             cluster.holds = lambda node, frame: node == 0
             cluster.suspected.add(0)
             assert db.incr(KEYS[0], timeout=2) == 1  # less than probes need
+
+
+@pytest.fixture
+async def async_db(cluster):
+    async with kvstore.connect_async(cluster.url, timeout=WAIT_S) as db:
+        await db.put_many(dict.fromkeys(KEYS, 0))
+        cluster.requests.clear()
+        cluster.asked.clear()
+        yield db
+
+
+async def until(condition, what):
+    await asyncio.to_thread(wait_for, condition, what)
+
+
+async def test_a_new_write_is_not_sent_to_a_quiet_node(cluster, async_db):
+    cluster.holds = lambda node, frame: node == 0
+    overdue = asyncio.create_task(async_db.get(KEYS[0]))
+    await until(lambda: cluster.asked, "a witness was asked")
+    with pytest.raises(kvstore.Unavailable):
+        await async_db.incr(KEYS[0], timeout=0.1)
+    write = asyncio.create_task(async_db.incr(KEYS[0]))
+    cluster.suspected.add(0)
+    await overdue
+    assert await write == 1
+    assert not any(isinstance(frame, Request) and frame.seen for _, frame in cluster.held)
+
+
+async def test_a_request_that_waits_at_a_healthy_node_holds_up_no_write(cluster, async_db):
+    cluster.holds = lambda node, frame: isinstance(frame, Request) and not frame.seen
+    overdue = asyncio.create_task(async_db.get(KEYS[0]))
+    await until(lambda: cluster.asked, "a witness was asked")
+    connections = cluster.connections
+    assert await async_db.incr(KEYS[0]) == 1
+    cluster.release()
+    await overdue
+    assert cluster.connections == connections
+
+
+async def test_the_timeout_of_one_call_does_not_end_the_request_of_another(cluster, async_db):
+    cluster.holds = lambda node, frame: node == 0
+    patient = asyncio.create_task(async_db.incr(KEYS[0]))
+    with pytest.raises(kvstore.KVError):
+        await async_db.get(KEYS[0], timeout=0.8)
+    cluster.release()
+    assert await patient == 1
+    assert [each.request.retry for each in cluster.requests if each.request.seen] == [False]
