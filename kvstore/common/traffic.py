@@ -16,6 +16,9 @@ from typing import Final
 LATENCY_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 1.0, 5.0)
 """Upper bounds of the latency buckets: close together where most answers fall, and few in all."""
 
+FROM_OTHER_NODES: Final = "peer"
+"""The entry point of requests that other nodes forward."""
+
 
 class Tally:
     """Counts the requests for one operation at one entry point, with outcomes and latencies."""
@@ -53,6 +56,14 @@ class Traffic:
     def __init__(self) -> None:
         self.tallies: defaultdict[tuple[str, str], Tally] = defaultdict(Tally)
         """The counter of each operation at each entry point."""
+        self.reads = 0
+        """Keys read for this node's own callers, wherever the keys are stored; a scan counts once.
+
+        Requests `FROM_OTHER_NODES` are left out, so the sum over all nodes counts each read once.
+        The port of clients and peers also counts the calls in this process, such as those of HTTP.
+        """
+        self.writes = 0
+        """Writes for this node's own callers, counted like `reads`."""
         self.open: Counter[str] = Counter()
         self.accepted: Counter[str] = Counter()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.common.traffic import Traffic
 from kvstore.node.status.events import Event, merge_events
 from kvstore.node.status.history import (
@@ -9,7 +11,6 @@ from kvstore.node.status.history import (
     SAMPLE_MS,
     START_GRACE_MS,
     History,
-    Totals,
 )
 from kvstore.node.status.status_records import MemberStatus
 
@@ -22,7 +23,7 @@ class Cluster:
     def __init__(self) -> None:
         self.state, self.slots_led, self.counted = "alive", SLOTS, 0
         self.time_ms = 0
-        self.history = History(self, Totals, self.states, self.members)
+        self.history = History(self, lambda: 0, self.states, self.members)
 
     def now_ms(self) -> int:
         return self.time_ms
@@ -76,15 +77,38 @@ def absence(node: str, at_s: int, until_s: int | None = None) -> Event:
 
 
 def test_nodes_that_fail_together_are_one_event() -> None:
-    seen_by_n1 = [absence("n3", 100, 160), absence("n2", 101, 220), absence("n2", 900)]
+    seen_by_n1 = [absence("n3", 100, 221), absence("n2", 101, 220), absence("n2", 900)]
     joined = [Event(at_ms, "good", "n5 has joined") for at_ms in (500_000, 501_000)]
     seen_by_n4 = [absence("n3", 102), absence("n2", 102, 221), *joined]
-    story = merge_events([*seen_by_n1, *seen_by_n4])
+    story = merge_events([seen_by_n1, seen_by_n4])
     assert [(event.at_ms, event.text, event.until_ms) for event in story] == [
         (900_000, "n2 is dead", None),
         (500_000, "n5 has joined", None),
         (100_000, "n2 and n3 were dead", 221_000),
     ]
+
+
+@pytest.mark.parametrize(
+    "downtimes",
+    [
+        pytest.param([absence("n2", 0, 4), absence("n3", 8, 12)], id="one after the other"),
+        pytest.param([absence("n2", 0, 1), absence("n3", 2, 3)], id="brief"),
+        pytest.param([absence("n2", 0, 4), absence("n2", 6, 9)], id="the same node twice"),
+        pytest.param([absence("n2", 0, 60), absence("n3", 8, 60)], id="one fails later"),
+        pytest.param([absence("n2", 0, 4), absence("n3", 0, 60)], id="one returns later"),
+        pytest.param([absence("n2", 0, 4), absence("n3", 0)], id="one is still dead"),
+    ],
+)
+def test_different_downtimes_keep_their_own_times(downtimes: list[Event]) -> None:
+    story = merge_events([downtimes, downtimes])
+    assert sorted((event.node, event.at_ms, event.until_ms) for event in story) == [
+        (event.node, event.at_ms, event.until_ms) for event in downtimes
+    ]
+
+
+def test_an_observer_that_was_frozen_does_not_lengthen_a_downtime() -> None:
+    (event,) = merge_events([[absence("n2", 0, 4)], [absence("n2", 1, 60)]])
+    assert (event.at_ms, event.until_ms) == (0, 4_000)
 
 
 def test_polls_of_a_node_that_starts_are_no_errors_of_callers() -> None:

@@ -144,7 +144,7 @@ class FakeNode(DictStore):
 
     dialler = Dialler()
     clock = SystemClock()
-    history = History(clock, lambda: None, dict, list)
+    history = History(clock, lambda: 0, dict, list)
 
     @property
     def topology(self) -> Topology:

@@ -6,13 +6,13 @@ let most = 0; // the number of copies to make when these moves began
 
 export function showEvents(state) {
   showMoves(state.moves);
-  const items = state.events.map((event) => element("li", { "data-key": `${event.at_ms} ${event.node}` },
+  const items = state.events.map((event) => element("li", { "data-key": `${event.at_ms} ${event.node || event.text}` },
     element("time", { datetime: new Date(event.at_ms).toISOString() }, clock(event.at_ms)),
     element("span", { class: event.level }, textOf(event, state))));
   show($("events"), items.length ? items : element("li", { class: "quiet" }, "No node has failed, joined or left in this time."));
 }
 
-// A failure of several nodes lasts until all are back, so its text may name nodes that are alive.
+// A failure has no end if the nodes that recorded it have failed too, so it may name nodes that are alive.
 function textOf(event, { nodes }) {
   if (event.until_ms) return `${event.text} for ${duration((event.until_ms - event.at_ms) / 1000)}`;
   const back = nodes.filter((node) => event.state && node.state === "alive" && event.node.split(" ").includes(node.name));

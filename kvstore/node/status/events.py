@@ -2,7 +2,7 @@
 
 Every node records when another node dies and returns. The timeline has one event for each failure,
 with its duration. Records of the same failure are merged, and so are those of nodes that failed
-together.
+together and returned together.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 MERGE_WITHIN_MS: Final = 10_000
-"""Failures within this time are merged into one event. All nodes notice a failure within it."""
+"""All nodes record the same change within this time."""
+
+TOGETHER_MS: Final = 2_000
+"""Downtimes of several nodes share an event if their starts and ends differ by at most this."""
 
 EVENTS_MAX: Final = 100
 
@@ -35,54 +38,69 @@ class Event(msgspec.Struct, frozen=True):
     until_ms: int | None = None
 
 
-def merge_events(events: Iterable[Event]) -> list[Event]:
-    """Merge the events that all nodes recorded into one timeline, newest first.
+def merge_events(histories: Iterable[Iterable[Event]]) -> list[Event]:
+    """Merge the events that each node has recorded into one timeline, newest first.
 
-    Duplicates are combined, and so are the downtimes of nodes that failed together. At most
-    `EVENTS_MAX` events are returned.
+    Duplicates are combined, and so are the downtimes of nodes that failed and returned together. At
+    most `EVENTS_MAX` events are returned.
     """
-    absences: list[dict[str, Event]] = []
+    records = [(observer, event) for observer, events in enumerate(histories) for event in events]
+    records.sort(key=lambda record: record[1].at_ms)
     told: dict[str, Event] = {}
     others: list[Event] = []
-    for event in sorted(events, key=lambda event: event.at_ms):
+    for _, event in records:
         if event.state:
-            _add_absence(absences, event)
-        elif event.text not in told or event.at_ms - told[event.text].at_ms > MERGE_WITHIN_MS:
+            continue
+        if event.text not in told or event.at_ms - told[event.text].at_ms > MERGE_WITHIN_MS:
             told[event.text] = event
             others.append(event)
-    found = [*others, *map(_absence, absences)]
+    groups: list[list[Event]] = []
+    for downtime in _downtimes(record for record in records if record[1].state):
+        group = next((group for group in groups if _are_together(group[0], downtime)), None)
+        if group is None:
+            groups.append([downtime])
+        else:
+            group.append(downtime)
+    found = [*others, *map(_absence, groups)]
     return sorted(found, key=lambda event: -event.at_ms)[:EVENTS_MAX]
 
 
-def _add_absence(absences: list[dict[str, Event]], event: Event) -> None:
-    """Add a node's downtime event to ``absences``, a list of groups of nodes that failed together.
+def _downtimes(records: Iterable[tuple[int, Event]]) -> list[Event]:
+    """Return one event for each downtime, given all observers' records in the order of time.
 
-    Each group maps node names to events. If ``event`` reports a downtime that is already listed,
-    the two events are merged. Otherwise it joins a group that entered the same state at most
-    `MERGE_WITHIN_MS` earlier, or starts a new group.
+    Two records of one observer are two downtimes. A downtime ends when the first observer sees the
+    node again, because the other observers may be down themselves by then.
     """
-    for group in reversed(absences):
-        known = group.get(event.node)
-        if known is not None:
-            end = known.until_ms if known.until_ms is not None else event.at_ms
-            if event.at_ms <= end + MERGE_WITHIN_MS:
+    downtimes: list[Event] = []
+    newest: dict[tuple[str, str], tuple[int, set[int]]] = {}  # index and observers, by node, state
+    for observer, event in records:
+        index, observers = newest.get((event.node, event.state), (0, set()))
+        if observers and observer not in observers:
+            known = downtimes[index]
+            if known.until_ms is None or event.at_ms <= known.until_ms + MERGE_WITHIN_MS:
                 ends = [one.until_ms for one in (known, event) if one.until_ms is not None]
-                group[event.node] = msgspec.structs.replace(known, until_ms=max(ends, default=None))
-                return
-            break
-        first = next(iter(group.values()))
-        if first.state == event.state and event.at_ms - first.at_ms <= MERGE_WITHIN_MS:
-            group[event.node] = event
-            return
-    absences.append({event.node: event})
+                downtimes[index] = msgspec.structs.replace(known, until_ms=min(ends, default=None))
+                observers.add(observer)
+                continue
+        newest[event.node, event.state] = len(downtimes), {observer}
+        downtimes.append(event)
+    return downtimes
 
 
-def _absence(group: dict[str, Event]) -> Event:
-    """Combine the downtime events in ``group``, which are keyed by node name, into one event."""
-    events = list(group.values())
+def _are_together(first: Event, later: Event) -> bool:
+    """Return whether two downtimes overlap, and begin and end at about the same time."""
+    if first.state != later.state or later.at_ms - first.at_ms > TOGETHER_MS:
+        return False
+    if first.until_ms is None or later.until_ms is None:
+        return first.until_ms == later.until_ms
+    return later.at_ms < first.until_ms and abs(later.until_ms - first.until_ms) <= TOGETHER_MS
+
+
+def _absence(events: list[Event]) -> Event:
+    """Combine the downtimes of nodes that failed together into one event."""
     ends = [event.until_ms for event in events]
     is_over = None not in ends
-    names = sorted(group)
+    names = sorted({event.node for event in events})
     if len(names) == 1:
         listed = names[0]
         verb = "was" if is_over else "is"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from kvstore.common.traffic import LATENCY_BOUNDS_S
+from kvstore.common.traffic import FROM_OTHER_NODES, LATENCY_BOUNDS_S
 from kvstore.common.units import counted
 from kvstore.node.routing.route_table import ABSENT
 from kvstore.node.status.events import EVENTS_MAX, Event
@@ -43,13 +43,13 @@ _DATA_OPERATIONS: Final = frozenset(
 )
 """The operations on data, which the samples count. Other requests, such as those for the status
 page or polls of a starting node, say nothing about the service that callers get."""
-_FROM_OTHER_NODES: Final = "peer"
-"""The entry point for requests that other nodes forward. The node that a client asked counts
-them."""
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
-    """One node's reads, writes and errors per second, and its latencies, over a few seconds."""
+    """One node's reads, writes and errors per second, and its latencies, since its last sample.
+
+    A forwarded request counts only at the node that the client has asked.
+    """
 
     at_s: int
     reads: float
@@ -57,15 +57,6 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     errors: float
     median_ms: float
     p99_ms: float
-
-
-class Totals(NamedTuple):
-    """Counters of a node since its start."""
-
-    reads: int = 0
-    writes: int = 0
-    repaired: int = 0
-    """Damaged copies that were replaced."""
 
 
 class _Counters(NamedTuple):
@@ -81,7 +72,7 @@ class History:
 
     Args:
         clock: The monotonic clock and the wall clock.
-        totals: Returns this node's total reads, writes and repairs.
+        repaired_total: Returns the number of damaged copies that this node has replaced.
         states: Returns the state of each node of the cluster, as this node sees it.
         members: Returns each node's name and state, and the number of slots that it leads.
     """
@@ -89,12 +80,12 @@ class History:
     def __init__(
         self,
         clock: Clock,
-        totals: Callable[[], Totals],
+        repaired_total: Callable[[], int],
         states: Callable[[], dict[NodeId, str]],
         members: Callable[[], list[MemberStatus]],
     ) -> None:
         self._clock = clock
-        self._totals = totals
+        self._repaired_total = repaired_total
         self._states = states
         self._members = members
         self.traffic: list[Traffic] = []
@@ -133,13 +124,14 @@ class History:
             tally
             for traffic in self.traffic
             for (entry_point, operation), tally in traffic.tallies.items()
-            if entry_point != _FROM_OTHER_NODES and operation in _DATA_OPERATIONS
+            if entry_point != FROM_OTHER_NODES and operation in _DATA_OPERATIONS
         ]
-        totals = self._totals()
+        reads = sum(traffic.reads for traffic in self.traffic)
+        writes = sum(traffic.writes for traffic in self.traffic)
         errors = sum(tally.outcomes[outcome] for tally in tallies for outcome in _ERRORS)
         buckets = tuple(map(sum, zip(*(tally.buckets for tally in tallies), strict=True)))
         last = self._last
-        new = _Counters(now_ms, totals.reads, totals.writes, errors, buckets or last.buckets)
+        new = _Counters(now_ms, reads, writes, errors, buckets or last.buckets)
         seconds = (now_ms - last.at_ms) / 1_000
         counts = [now - before for now, before in zip(new.buckets, last.buckets, strict=True)]
         self.samples.append(
@@ -153,11 +145,11 @@ class History:
             )
         )
         self._last = new
-        if totals.repaired > self._repaired:
-            count = totals.repaired - self._repaired
+        count = self._repaired_total() - self._repaired
+        if count > 0:
             copies_were = counted(count, "damaged copy was", "damaged copies were", commas=False)
             self._add("good", f"{copies_were} replaced")
-            self._repaired = totals.repaired
+            self._repaired += count
 
     def _record_state_changes(self) -> None:
         """Record an event for each member whose state has changed since the last check."""

@@ -16,7 +16,6 @@ from kvstore.cluster.topology.document import AWAY, LEAVING
 from kvstore.common.units import counted
 from kvstore.node.recovery import has_founded_alone
 from kvstore.node.status.held_slots import HeldSlots, SlotSize, WaitingSlots, slot_bits
-from kvstore.node.status.history import Totals
 from kvstore.node.status.slow_nodes import slow_nodes
 from kvstore.node.status.status_records import (
     ARRIVAL_MS,
@@ -165,11 +164,9 @@ class StatusBoard:
         self._is_ready = False
         """Whether the last report said that the node is ready."""
 
-    def totals(self) -> Totals:
-        """Return this node's total reads, writes and repairs, which `History` samples."""
-        router = self._router
-        scrub = self._table.scrub
-        return Totals(router.reads_total, router.writes_total, scrub.repaired_total)
+    def repaired_total(self) -> int:
+        """Return the number of damaged copies that this node has replaced."""
+        return self._table.scrub.repaired_total
 
     def states(self) -> dict[NodeId, str]:
         """Return the state of each node in the cluster, such as "alive", as known from gossip.
