@@ -9,7 +9,8 @@ const CHARTS = [
   { title: "Latency", unit: milliseconds, isLogarithmic: true, series: [["median", 4, "--accent"], ["p99", 5, "--warn"]] },
   { title: "Errors per second", unit: count, series: [["errors", 3, "--bad"]] },
 ];
-const STEP = 5;
+const STEP = 5; // seconds; a node takes its samples at least so far apart
+const LATE = 3 * STEP; // a node whose newest sample is older than this is not waited for
 const HEIGHT = 150;
 
 let plots = [];
@@ -21,31 +22,36 @@ export function showCharts(state) {
     state.nodes.map((node) => element("option", { value: node.name, "data-key": node.name }, node.name)));
   $("chart-node").value = state.chosen ?? "";
   const columns = columnsOf(state, state.chosen);
-  const drawn = `${state.chosen} ${columns[0].at(-1)} ${state.events.length}`;
-  if (!columns[0].length || drawn === newest) return;
-  newest = drawn;
   outages = state.events.filter((event) => event.level === "problem").map((event) => [event.at_ms / 1000, event.until_ms ? event.until_ms / 1000 : Infinity]);
+  const drawn = JSON.stringify([columns, outages]);
+  if (drawn === newest || !(plots.length || columns[0].length)) return;
+  newest = drawn;
   if (!plots.length) plots = CHARTS.map(make);
   plots.forEach((plot, at) => {
     const data = CHARTS[at].series.map(([, column]) => columns[column]);
     plot.root.parentNode.hidden = CHARTS[at].title.startsWith("Errors") && !data[0].some(Boolean);
     plot.setData([columns[0], ...(CHARTS[at].isLogarithmic ? data.map((values) => values.map((value) => value || null)) : data)]);
-    if (plot.cursor.idx == null) plot.setLegend({ idx: columns[0].length - 1 });
   });
 }
 
 // Merges the samples of several nodes into steps of a few seconds: the sum of the rates, and the
-// highest latency.
+// highest latency. Each node samples at its own times, so a sample counts for every step since the
+// node's previous sample, and a step is drawn only when all running nodes have reported it.
 function columnsOf(state, name) {
   const chosen = name ? [state.history[name] ?? []] : Object.values(state.history);
+  const now = state.unix_ms / 1000;
+  const end = Math.min(...chosen.map((samples) => samples.at(-1)?.[0]).filter((at) => at > now - LATE));
   const steps = new Map();
   for (const samples of chosen) {
-    for (const sample of samples) {
-      const at = Math.floor(sample[0] / STEP) * STEP;
-      const sum = steps.get(at);
-      if (!sum) steps.set(at, [at, ...sample.slice(1)]);
-      else for (let i = 1; i < 6; i += 1) sum[i] = i < 4 ? sum[i] + sample[i] : Math.max(sum[i], sample[i]);
-    }
+    samples.forEach((sample, index) => {
+      const previous = samples[index - 1]?.[0] ?? 0;
+      const start = Math.max(sample[0] - previous > LATE ? sample[0] - STEP : previous, now - 3600); // a long gap is a downtime
+      for (let at = Math.floor(Math.min(sample[0], end) / STEP) * STEP; at > start; at -= STEP) {
+        const sum = steps.get(at);
+        if (!sum) steps.set(at, [at, ...sample.slice(1)]);
+        else for (let i = 1; i < 6; i += 1) sum[i] = i < 4 ? sum[i] + sample[i] : Math.max(sum[i], sample[i]);
+      }
+    });
   }
   const rows = [...steps.values()].sort((one, other) => one[0] - other[0]);
   return [0, 1, 2, 3, 4, 5].map((column) => rows.map((row) => row[column]));
@@ -69,10 +75,15 @@ function make({ title, unit, isLogarithmic, series }) {
       { label: "at", value: "{HH}:{mm}:{ss}" },
       ...series.map(([label, , colour]) => ({ label, width: 1.5, points: { show: false }, stroke: () => style.getPropertyValue(colour), value })),
     ],
-    hooks: { drawClear: [shadeOutages] },
+    hooks: { drawClear: [shadeOutages], setLegend: [showNewest] },
   }, [[], ...series.map(() => [])], box);
   new ResizeObserver(() => box.clientWidth && plot.setSize({ width: box.clientWidth, height: HEIGHT })).observe(box);
   return plot;
+}
+
+// Unless the pointer is on the chart, its legend has the newest values.
+function showNewest(plot) {
+  if (plot.cursor.idx == null) plot.setLegend({ idx: plot.data[0].length - 1 }, false);
 }
 
 function shadeOutages(plot) {
