@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp_sse import EventSourceResponse
@@ -79,11 +80,14 @@ def _file(request: web.BaseRequest, settings: HttpSettings, path: str) -> Answer
     body = _pages().get(path)
     if body is None:
         raise ProblemError("unknown-path", f"{path!r:.120} is unknown; see /v1/openapi.json.")
-    control = settings.control_url
-    origin = f" {control.rpartition('/')[0]}/" if control else ""
+    # `kvstore up` has another port after each restart, which an open page must still reach. So the
+    # policy allows any port, but only the folder of its control URL.
+    control = urlsplit(settings.control_url)
+    folder = control.path.rpartition("/")[0]
+    source = f" http://{control.hostname}:*{folder}/" if folder else ""
     headers = {
         "Content-Type": _TYPES[PurePath(path).suffix],
-        "Content-Security-Policy": _POLICY.format(control=origin),
+        "Content-Security-Policy": _POLICY.format(control=source),
         "Referrer-Policy": "no-referrer",
         "X-Content-Type-Options": "nosniff",
         "Vary": "Accept, Accept-Encoding",

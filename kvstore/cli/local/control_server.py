@@ -44,7 +44,7 @@ class ControlServer:
         if command is not None:
             command.call_on_close(self._socket.close)
         port = self._socket.getsockname()[1]
-        self._path = f"/{secrets.token_urlsafe(16)}"
+        self._path = f"/kvstore-up/{secrets.token_urlsafe(16)}"  # see `http.dashboard._file`
         self.url = f"http://{HOST}:{port}{self._path}"
 
     @contextmanager
