@@ -5,6 +5,7 @@ import { $, count, element, milliseconds, show, withCode } from "./text.js";
 
 const ACTIONS = { running: ["kill", "freeze"], frozen: ["thaw", "kill"] };
 
+const unanswered = new Set(); // the actions that `kvstore up` is carrying out
 let busy = false;
 let cluster = null;
 
@@ -23,6 +24,7 @@ export async function showLocal(state) {
   } catch {
     state.processes = null; // `kvstore up` has ended
     $("local").hidden = true;
+    show($("local-note"));
   } finally {
     busy = false;
   }
@@ -32,10 +34,14 @@ $("nodes-section").addEventListener("click", async (event) => {
   const button = event.target.closest("button[data-action]");
   if (!button) return;
   const { action, of } = button.dataset;
+  const body = JSON.stringify({ action, node: of });
+  if (unanswered.has(body)) return;
+  unanswered.add(body);
   $("local-note").textContent = `${action} ${of} …`;
   $("local-note").focus({ preventScroll: true }); // the button may become another one, such as "kill"
-  const { note } = await fetch(cluster.control, { method: "POST", body: JSON.stringify({ action, node: of }) })
+  const { note } = await fetch(cluster.control, { method: "POST", body })
     .then((answer) => answer.json())
     .catch(() => ({ note: "`kvstore up` does not answer." }));
+  unanswered.delete(body);
   show($("local-note"), withCode(note));
 });

@@ -36,8 +36,9 @@ function take(update) {
     update.history[name] = [...known, ...samples.filter(([at]) => at > last)].slice(-720);
   }
   Object.assign(state, update, groupByMachine(update), { isOld: false });
+  if (!state.nodes.some((node) => node.name === state.chosen)) state.chosen = null; // it has left
   refreshList(state);
-  const drawn = Promise.all([draw(), showServices(state)]);
+  const drawn = Promise.all([draw(), showServices()]);
   // The page would jump if it was seen while it fills. But during an outage the keys may take long.
   loading ??= Promise.allSettled([drawn, startBrowser(locate)]).then(reveal);
   if (state.level === "problem") reveal();
@@ -102,6 +103,11 @@ for (const part of ["ring", "nodes"]) {
     event.preventDefault();
     choose(chosen(event).dataset.node);
   });
+}
+// A button may become its opposite when it is pressed, so a double click or a held key presses it once.
+for (const part of ["nodes-section", "usage"]) {
+  $(part).addEventListener("click", (event) => event.detail > 1 && event.target.closest("button") && event.stopPropagation(), { capture: true });
+  $(part).addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && event.preventDefault());
 }
 $("chart-node").addEventListener("change", (event) => {
   state.chosen = event.target.value || null;

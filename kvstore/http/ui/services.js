@@ -6,21 +6,21 @@ import { $, element, show } from "./text.js";
 
 const PREFIX = "model-service:{all}:";
 const INTERVAL_MS = 5000;
+const TIMEOUT_MS = 15000; // longer than the timeout of the node
 const COLUMNS = ["Name", "Model", "Serves", "Address"];
 
 let next = 0;
-let keys = null; // how many keys the cluster had at the last look
 
-export async function showServices(state) {
-  // Each look counts as a read. So the page of an idle cluster without models does not look again.
-  if (Date.now() < next || ($("services-section").hidden && state.keys === keys)) return;
+export async function showServices() {
+  if (Date.now() < next) return;
   next = Infinity; // one look at a time, so that an older answer cannot replace a newer one
-  const keysBefore = state.keys;
   const query = new URLSearchParams({ prefix: PREFIX, values: "true", limit: 500 });
-  const page = await askJson(`v1/kv?${query}`).catch(() => null);
+  const page = await askJson(`v1/kv?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) })
+    .catch((error) => ([401, 403].includes(error.status) ? { entries: [] } : null));
   next = Date.now() + INTERVAL_MS;
-  keys = page ? keysBefore : null;
-  const rows = (page?.entries ?? []).map(rowOf).filter(Boolean);
+  $("services-section").classList.toggle("old", !page);
+  if (!page) return;
+  const rows = page.entries.filter((entry) => entry.value).map(rowOf).filter(Boolean);
   $("services-section").hidden = !rows.length;
   const head = element("tr", {}, COLUMNS.map((name) => element("th", { scope: "col" }, name)));
   show($("services"), element("thead", {}, head), element("tbody", {}, rows));

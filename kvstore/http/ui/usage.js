@@ -3,6 +3,10 @@
 import { askJson } from "./api.js";
 import { $, bytes, element, keyText, plural, show, withCode } from "./text.js";
 
+const RETRY_MS = 1000;
+const LATE_MS = 4000; // a sample takes a second, and up to three if a node does not answer
+const TIMEOUT_MS = 15000; // longer than the timeouts of the node
+
 let sampling = null;
 let measuring = null;
 
@@ -13,6 +17,7 @@ function fetchReport(name, { signal }) {
 
 const note = (text, kind = "quiet") => element("p", { class: kind }, withCode(text));
 const missingNotes = ({ missing }) => missing.map(({ node, reason }) => note(`${node} is missing from the report: ${reason}`, "warning"));
+const timeNow = () => new Date().toLocaleTimeString([], { hour12: false });
 const nameOf = ({ name }) => keyText(name);
 
 // Draws one list. A bar shows the share of its row in the total.
@@ -32,9 +37,13 @@ const LOAD = {
 };
 const SIZE = { amount: (row) => row.bytes, describe: (row) => `${plural(row.keys, "key")}, ${bytes(row.bytes)}` };
 
-function showLoad(report) {
+// Shows the newest report, if any. Unless it is live, it is grey and has its time, after `problem`.
+function showLoad(report, { isLive = false, problem = "" } = {}) {
+  $("load").classList.toggle("old", !isLive);
+  const notes = [problem && note(problem, "problem"), report && !isLive && note(`These figures are from ${report.time}.`)].filter(Boolean);
+  if (!report) return show($("load"), notes);
   const { total } = report;
-  show($("load"), note(LOAD.amount(total) ? `Per second, estimated: ${LOAD.describe(total)}` : "No operations in the last second."), missingNotes(report),
+  show($("load"), notes, note(LOAD.amount(total) ? `Per second, estimated: ${LOAD.describe(total)}` : "No operations in the last second."), missingNotes(report),
     bars("Busiest keys", report.keys, nameOf, LOAD, total),
     bars("Busiest prefixes", report.prefixes, nameOf, LOAD, total),
     bars("Busiest clients", report.clients, ({ token, address }) => `${token} ${address}`.trim(), LOAD, total));
@@ -50,16 +59,30 @@ function showSizes(report) {
     bars("Largest slots", report.largest_slots, ({ slot }) => `slot ${slot}`, SIZE, total));
 }
 
+// Samples until the user stops it, the page is hidden, or the node refuses. Other failures pass.
 async function sample() {
   sampling = new AbortController();
   $("sample").textContent = "Stop sampling";
   show($("load"), note("Sampling …"));
-  try {
-    while (!document.hidden) showLoad(await fetchReport("top", sampling));
-  } catch (error) {
-    if (error.name !== "AbortError") show($("load"), note(error.message, "problem"));
-    else if (!$("load").querySelector("ol")) show($("load"));
+  let report = null;
+  let refusal = "";
+  while (!sampling.signal.aborted && !document.hidden && !refusal) {
+    const late = setTimeout(() => showLoad(report, { problem: "The node does not answer." }), LATE_MS);
+    const signal = AbortSignal.any([sampling.signal, AbortSignal.timeout(TIMEOUT_MS)]);
+    const { fresh, error } = await fetchReport("top", { signal }).then((fresh) => ({ fresh }), (error) => ({ error }));
+    clearTimeout(late);
+    if (fresh) {
+      report = { ...fresh, time: timeNow() };
+      showLoad(report, { isLive: true });
+    } else if ([400, 401, 403].includes(error.status)) {
+      report = null;
+      refusal = error.message;
+    } else if (!signal.aborted) {
+      showLoad(report, { problem: error.message });
+      await new Promise((wake) => setTimeout(wake, RETRY_MS));
+    }
   }
+  showLoad(report, { problem: refusal });
   sampling = null;
   $("sample").textContent = "Show load";
 }
@@ -71,7 +94,7 @@ async function measure() {
   try {
     showSizes(await fetchReport("du", measuring));
   } catch (error) {
-    show($("sizes"), error.name !== "AbortError" && note(error.message, "problem"));
+    show($("sizes"), error.name !== "AbortError" && note(`The measurement failed at ${timeNow()}. ${error.message}`, "problem"));
   }
   measuring = null;
   $("measure").textContent = "Measure sizes";
