@@ -3,15 +3,15 @@
 // A report is only true for a moment. When the next one does not come, everything that it says about
 // the present is removed from `state` itself, so that nothing can draw it again.
 
-import { follow, token } from "./api.js";
-import { startBrowser } from "./data.js";
+import { follow } from "./api.js";
+import { refreshBrowser, startBrowser } from "./data.js";
 import { showCharts } from "./charts.js";
 import { showEvents } from "./events.js";
-import { refreshList } from "./list.js";
 import { showLocal } from "./local.js";
 import { groupByMachine, showNodes } from "./nodes.js";
 import { showRing } from "./ring.js";
 import { showServices } from "./services.js";
+import { askForToken, showCaller } from "./session.js";
 import { $, duration, element, plain, show, withCode } from "./text.js";
 import "./usage.js";
 
@@ -29,7 +29,7 @@ function take(update) {
   heardAt = Date.now();
   others = update.nodes.filter((node) => node.name !== update.node && node.state !== "dead");
   $("board").hidden = false;
-  $("sign-in").hidden = true;
+  showCaller(update.caller);
   for (const [name, samples] of Object.entries(update.history)) {
     const known = update.complete ? [] : (state.history[name] ?? []);
     const last = known.at(-1)?.[0] ?? 0; // the stream repeats the last seconds
@@ -37,7 +37,7 @@ function take(update) {
   }
   Object.assign(state, update, groupByMachine(update), { isOld: false });
   if (!state.nodes.some((node) => node.name === state.chosen)) state.chosen = null; // it has left
-  refreshList(state);
+  refreshBrowser(state);
   const drawn = Promise.all([draw(), showServices()]);
   // The page would jump if it was seen while it fills. But during an outage the keys may take long.
   loading ??= Promise.allSettled([drawn, startBrowser(locate)]).then(reveal);
@@ -160,7 +160,8 @@ async function run() {
       await follow("v1/cluster/live", stream, take);
     } catch (error) {
       if (error.status === 401 || error.status === 403) {
-        askForToken(token.get() ? plain(error.message) : "");
+        forgetReport("", "Sign in to see this cluster");
+        askForToken(error);
         break;
       }
     }
@@ -170,22 +171,6 @@ async function run() {
   }
   stream = null;
 }
-
-function askForToken(why) {
-  token.forget();
-  forgetReport("", "Sign in to see this cluster");
-  $("board").hidden = true;
-  $("sign-in").hidden = false;
-  $("sign-in-error").textContent = why;
-  $("token").focus();
-}
-
-$("sign-in").addEventListener("submit", (event) => {
-  event.preventDefault();
-  token.set($("token").value.trim());
-  $("token").value = "";
-  if (!stream) run();
-});
 
 document.addEventListener("visibilitychange", () => {
   if (!$("sign-in").hidden) return;

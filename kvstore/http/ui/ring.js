@@ -1,7 +1,7 @@
 // The ring: each node has an arc as long as the share of slots that it leads. Inside lies a second
 // arc with what is not as it should be: slots that move, lack copies, or cannot be used.
 
-import { $, colour, count, keyText, plural, show } from "./text.js";
+import { $, colour, count, keyName, plural, show } from "./text.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const CENTRE = 160;
@@ -70,9 +70,9 @@ function showNote() {
   const part = partsOf(cluster).find((one) => one.name === (pointed ?? cluster.chosen));
   const { located, slot_count: slots, replicas } = cluster;
   let note = `${plural(slots, "slot")}, ${plural(replicas, "copy", "copies")}${slots === 1 ? "" : " each"}. Choose a node to see its slots.`;
-  if (located) note = `${keyText(located.key)} is in slot ${located.slot}: ${located.members.join(", ")}`;
+  if (located) note = [...keyName(located.key), ` is in slot ${located.slot}: ${located.members.join(", ")}`];
   if (part) note = describe(part);
-  if ($("ring-note").textContent !== note) $("ring-note").textContent = note;
+  show($("ring-note"), note);
 }
 
 for (const [event, isOn] of [["pointerover", true], ["focusin", true], ["pointerout", false], ["focusout", false]]) {

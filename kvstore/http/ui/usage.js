@@ -1,7 +1,7 @@
 // The reports of `kvstore top` and `kvstore du` as bars. Both cost the nodes work, so they run only on request.
 
 import { askJson } from "./api.js";
-import { $, bytes, element, keyText, plural, show, withCode } from "./text.js";
+import { $, bytes, element, inParts, keyText, plural, show, withCode } from "./text.js";
 
 const RETRY_MS = 1000;
 const LATE_MS = 4000; // a sample takes a second, and up to three if a node does not answer
@@ -23,7 +23,7 @@ const nameOf = ({ name }) => keyText(name);
 // Draws one list. A bar shows the share of its row in the total.
 function bars(title, rows, label, { amount, describe }, total) {
   return rows.length > 0 && element("div", {}, element("h3", {}, title), element("ol", {}, rows.map((row) => element("li", {},
-    element("code", { title: label(row) }, label(row)),
+    element("code", { title: label(row) }, inParts(label(row))),
     element("span", {}, describe(row)),
     element("progress", { max: amount(total), value: amount(row), "aria-hidden": "true" })))));
 }
