@@ -111,7 +111,7 @@ async def live(call: Call) -> Answer | web.StreamResponse:
         snapshot = await overview.snapshot(since_s)
         caller = CALLER.get()
         snapshot |= {"complete": is_first, "control": call.context.settings.control_url or None}
-        snapshot["caller"] = {"name": caller.name, "admin": caller.admin}
+        snapshot["caller"] = {"name": caller.name, "admin": caller.admin, "write": caller.write}
         if is_first:
             await response.prepare(call.request)
         is_first = False

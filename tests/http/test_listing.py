@@ -16,6 +16,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest
 from kvstore.http import HttpSettings
 from kvstore.node.routing.pending_request import NO_ROOM
+from kvstore.values.json import dump_json
 from tests.support.fake_node import FakeNode
 from tests.support.http_harness import Harness, serving
 
@@ -242,7 +243,27 @@ async def test_entries_can_have_type_and_size_in_place_of_values(http: Harness) 
 async def test_size_and_preview_are_those_of_the_body(http, content_type, body, kind, preview):
     await http.ask("PUT", "/v1/kv/a", body, Content_Type=content_type)
     (entry,) = (await http.ask("GET", "/v1/kv?values=about")).json["entries"]
-    assert (entry["type"], entry["size"], entry.get("preview")) == (kind, len(body), preview)
+    size = len("two\nlines") if kind == "text" else len(body)
+    assert (entry["type"], entry["size"], entry.get("preview")) == (kind, size, preview)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "shape", "data", "preview"),
+    [
+        ("<f2", [], b"\x66\x2e", "float16, shape (): 0.1"),
+        ("|b1", [2], b"\1\0", "bool, shape (2,): True, False"),
+        ("<c8", [1], b"\0\0\x80\x3f" * 2, "complex64, shape (1,): (1+1j)"),
+        ("|u1", [9], bytes(9), "uint8, shape (9,): 0, 0, 0, 0, 0, 0, 0, 0, …"),
+        ("<i4", [0, 3], b"", "int32, shape (0, 3)"),
+        ("<i4", [1], b"cut", "int32, shape (1,)"),
+        ([["x", "<i2"]], [1], b"ab", "[['x', '<i2']], shape (1,)"),
+    ],
+)
+async def test_an_array_is_described(http, dtype, shape, data, preview):
+    body = dump_json({"dtype": dtype, "shape": shape, "data": data})
+    await http.ask("PUT", "/v1/kv/a", body, Content_Type="application/json")
+    (entry,) = (await http.ask("GET", "/v1/kv?values=about")).json["entries"]
+    assert (entry["type"], entry["size"], entry["preview"]) == ("NumPy array", len(data), preview)
 
 
 @pytest.mark.parametrize("wish", ["values=about", "skip_stopped=1", "values=about&ordered=1"])

@@ -87,7 +87,7 @@ class BrokenNode(FakeNode):
 
     def __getattribute__(self, name: str) -> Any:
         methods = ("submit", "routes", "members", "not_ready_reason", "status", "slot_status")
-        if name in (*methods, "leader_of", "operator", "topology"):
+        if name in (*methods, "leader_of", "possible_tables", "operator", "topology"):
             raise RuntimeError(name)
         return super().__getattribute__(name)
 

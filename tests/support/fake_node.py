@@ -166,6 +166,9 @@ class FakeNode(DictStore):
     def submit_together(self, request: Request, access: Access = EVERYTHING) -> Awaitable[Response]:
         return self.submit(request, access)
 
+    def possible_tables(self, key: bytes) -> list[bytes]:
+        return []
+
     def overload(self, request: Request) -> Failed | None:
         return None
 

@@ -143,6 +143,10 @@ class TableGuard:
             self._read_soon(name).append(ticket)
         return name is not None
 
+    def possible_tables(self, key: bytes) -> list[bytes]:
+        """Return the known names of tables that own a key, unless their definitions are gone."""
+        return [name for name in possible_owners(key) if name in self._names]
+
     def _bypassed_by(self, batch: Atomic) -> bytes | None:
         """Return the name of a table whose keys a batch writes without checking its definition."""
         existing: list[bytes] = []
