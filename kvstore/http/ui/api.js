@@ -22,10 +22,13 @@ const MESSAGES = {
   "/problems/outcome-unknown": `The cluster did not answer in time. ${UNCONFIRMED}`,
 };
 
+const stored = () => sessionStorage.getItem(STORE) ?? "";
+const own = stored(); // a loaded page never uses another token; see session.js
+
 export const token = {
-  get: () => sessionStorage.getItem(STORE) ?? "",
-  set: (text) => sessionStorage.setItem(STORE, text),
-  forget: () => sessionStorage.removeItem(STORE),
+  get: () => own,
+  ofNextPage: stored,
+  setForNextPage: (text) => (text ? sessionStorage.setItem(STORE, text) : sessionStorage.removeItem(STORE)),
 };
 
 export async function ask(path, options = {}) {

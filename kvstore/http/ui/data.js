@@ -1,9 +1,11 @@
 // Moves between groups, searches and keys. The address says where the user is, so it can be sent to
-// somebody. Each group and each search is a step in the browser's history.
+// somebody. Each group and each search is a step in the browser's history, and so is opening a value
+// on a telephone. A step remembers how far the list was read and scrolled.
 
 import { showPath } from "./levels.js";
-import { belongsTo, buttonNear, buttonOf, expectList, markOpen, showKey, showList } from "./list.js";
+import { belongsTo, buttonNear, buttonOf, expectList, listedEntry, markOpen, narrow, pagesShown, refreshList, showKey, showList } from "./list.js";
 import { mayDiscard, panel } from "./panel.js";
+import { caller, mayWriteAny } from "./session.js";
 import { $ } from "./text.js";
 import { createValue, openValue } from "./value.js";
 
@@ -13,11 +15,12 @@ const TYPING_MS = 250;
 let place = { prefix: "", separator: ":", isSearch: false };
 let openKey = null;
 let typing = 0;
+let locate = null;
 
 // What the views of a value report; see value.js.
 const on = {
   changed: showKey,
-  located: null,
+  located: (key, slot) => locate(slot && { key, slot: slot.slot, members: slot.members.length ? slot.members : [slot.primary].filter(Boolean) }),
   created(key) {
     if (!belongsTo(place, key)) enterGroup(key.slice(0, key.lastIndexOf(place.separator) + 1));
     setOpenKey(key);
@@ -25,7 +28,7 @@ const on = {
   deleted(key) {
     if (panel.contains(document.activeElement)) (buttonNear(key) ?? $("prefix")).focus();
     showKey(key, null);
-    setOpenKey(null);
+    setOpenKey(null, key);
   },
   restored(view) {
     setOpenKey(view.key);
@@ -37,12 +40,26 @@ const on = {
   },
 };
 
-// Returns when the first keys are shown, and the value that the address names. `locate` gets the slot
+// Returns when the first keys are shown, and the value that the address names. `showSlot` gets the slot
 // of the open key.
-export function startBrowser(locate) {
-  on.located = locate;
+export function startBrowser(showSlot) {
+  locate = showSlot;
+  $("new").hidden = !mayWriteAny();
+  history.scrollRestoration = "manual"; // the browser would scroll before the rows are there
   addEventListener("popstate", followAddress);
+  addEventListener("scrollend", () => pagesShown() && remember(), { capture: true });
   return followAddress();
+}
+
+// Brings the list and the open value up to date, after a report of the cluster.
+export function refreshBrowser(state) {
+  refreshList(state);
+  panel.firstChild?.refresh?.(listedEntry(openKey));
+}
+
+// Writes where the user is into the present step of the history, or into a new one.
+function remember(method = "replaceState") {
+  history[method]({ caller: caller.name, pages: pagesShown(), top: $("keys").scrollTop, y: scrollY }, "", addressOfPage());
 }
 
 function addressOfPage() {
@@ -52,32 +69,38 @@ function addressOfPage() {
   return Object.keys(shown).length ? `#${new URLSearchParams(shown)}` : location.pathname;
 }
 
-// If the user keeps unsaved input, only the list follows.
-function followAddress() {
-  const wanted = new URLSearchParams(location.hash.slice(1));
+// If the user keeps unsaved input, only the list follows. The steps of another token lead to the start.
+async function followAddress() {
+  const isOwn = (history.state?.caller ?? caller.name) === caller.name;
+  const step = isOwn ? history.state : null;
+  const wanted = new URLSearchParams(isOwn ? location.hash.slice(1) : "");
   const prefix = wanted.get("prefix") ?? "";
   const key = wanted.get("key") || null;
+  const next = { prefix, separator: wanted.get("separator") || ":", isSearch: prefix !== "" && !wanted.get("separator") };
   $("prefix").value = prefix;
-  const listed = list({ prefix, separator: wanted.get("separator") || ":", isSearch: prefix !== "" && !wanted.get("separator") });
-  if (key !== openKey && mayDiscard()) return Promise.all([listed, key === null ? close() : open(key)]);
-  history.replaceState(null, "", addressOfPage());
-  return listed;
+  const listed = list(next, step?.pages || 1);
+  const opened = (key === null ? panel.firstChild : key !== openKey) && mayDiscard() && (key === null ? close() : open(key));
+  history.replaceState(step ?? { caller: caller.name }, "", addressOfPage());
+  await Promise.all([listed, opened]);
+  if (place !== next || !step?.pages) return;
+  $("keys").scrollTop = step.top;
+  scrollTo(0, step.y);
 }
 
-function list(next) {
+function list(next, pages) {
   clearTimeout(typing);
   place = next;
   showPath(place.prefix, place.isSearch ? null : place.separator);
-  return showList(place);
+  return showList(place, pages);
 }
 
 // Lists another place. A search that is refined stays one step of the history.
 function goTo(next) {
   const before = addressOfPage();
   const isRefined = place.isSearch && next.isSearch;
+  if (pagesShown()) remember();
   list(next);
-  if (isRefined || addressOfPage() === before) history.replaceState(null, "", addressOfPage());
-  else history.pushState(null, "", addressOfPage());
+  remember(isRefined || addressOfPage() === before ? "replaceState" : "pushState");
 }
 
 function enterGroup(prefix, separator = place.separator) {
@@ -85,11 +108,18 @@ function enterGroup(prefix, separator = place.separator) {
   goTo({ prefix, separator, isSearch: false });
 }
 
-function setOpenKey(key) {
+function setOpenKey(key, panelBelow = key) {
   openKey = key;
-  markOpen(key);
-  on.located(null);
-  history.replaceState(null, "", addressOfPage());
+  markOpen(key, panelBelow);
+  locate(null);
+  remember();
+}
+
+// On a telephone the panel fills the screen, so Back is expected to close it.
+function addStepForPanel() {
+  if (!narrow.matches || panel.firstChild) return;
+  remember();
+  remember("pushState");
 }
 
 function open(key) {
@@ -124,6 +154,7 @@ $("list").addEventListener("click", ({ target }) => {
     enterGroup(group);
     $("path").lastChild.focus(); // the button that was pressed is gone
   } else if (name !== undefined && mayDiscard()) {
+    addStepForPanel();
     open(name);
     panel.focus();
   }
@@ -131,6 +162,7 @@ $("list").addEventListener("click", ({ target }) => {
 
 $("new").addEventListener("click", () => {
   if (!mayDiscard()) return;
+  addStepForPanel();
   setOpenKey(null);
   createValue($("prefix").value, on);
 });

@@ -1,7 +1,7 @@
 // Reads one level of keys, and shows the path that leads to it.
 
 import { entriesOf, pageOf } from "./api.js";
-import { $, element, inKeyOrder, keyText } from "./text.js";
+import { $, element, inKeyOrder, keyName } from "./text.js";
 
 // Returns a page like `entriesOf`, in which a group is an entry with `isGroup`. A level has only
 // names, so type, size and preview come from one more request for each run of adjacent keys.
@@ -29,6 +29,6 @@ async function addDetails(prefix, run) {
 export function showPath(prefix, separator) {
   const step = (text, to) => element("button", { type: "button", class: "quiet", "data-group": to, ariaCurrent: to === prefix ? "location" : null }, text);
   const parts = [...prefix.matchAll(/[^:/]*[:/]/g)];
-  $("path").replaceChildren(step("All keys", ""), ...parts.map(({ 0: part, index }) => step(keyText(part), prefix.slice(0, index) + part)));
+  $("path").replaceChildren(step("All keys", ""), ...parts.map(({ 0: part, index }) => step(keyName(part), prefix.slice(0, index) + part)));
   for (const button of $("separators").querySelectorAll("button")) button.ariaPressed = String(button.value === separator);
 }

@@ -8,24 +8,29 @@ import { entriesOf } from "./api.js";
 import { countdown } from "./expiry.js";
 import { levelOf } from "./levels.js";
 import { panel } from "./panel.js";
-import { $, bytes, element, inKeyOrder, keyText, show, sortKey, withCode } from "./text.js";
+import { $, bytes, element, inKeyOrder, keyName, keyText, show, sortKey, withCode } from "./text.js";
 
 const PAUSE_MS_MIN = 2000;
 const PAUSE_MS_MAX = 30000;
 const PAUSE_PER_READ = 20; // a pause is this many times as long as the read before it
 
-const narrow = matchMedia("(max-width: 60rem)");
+export const narrow = matchMedia("(max-width: 60rem)");
 const panelRow = element("li", { "data-key": "value" });
 
 let listing = null;
 let openKey = null;
+let panelKey = null; // the key below which the panel stands. A deleted key still gives it its place
 let clusterState = ""; // changes when the list may have changed
 
-// Lists the first keys of a place: `prefix`, `separator` and `isSearch`. Until they arrive, the old rows stay.
-export function showList(place) {
+// Lists the first pages of a place: `prefix`, `separator` and `isSearch`. Until they arrive, the old rows stay.
+export function showList(place, pages = 1) {
   listing = { place, entries: listing?.entries ?? [], pages: 0, cursor: null, error: null, isIncomplete: false, reading: null };
-  return readPage(listing, null);
+  return readPages(listing, null, pages);
 }
+
+export const pagesShown = () => listing.pages;
+
+export const listedEntry = (key) => listing?.entries.find((entry) => isKey(entry, key));
 
 // Marks the rows as outdated while the user types another prefix.
 export function expectList() {
@@ -33,28 +38,44 @@ export function expectList() {
   draw();
 }
 
-// Reads the first page again if it lacks keys, or if the cluster has changed while no more is shown.
-export function refreshList({ keys, level, complete }) {
-  clusterState = `${keys} ${level}`;
+// Reads the shown pages again if they lack keys, or if any key may have changed. Reading counts as
+// load, so the list of a cluster without writes is not read again.
+export function refreshList({ keys, level, complete, history }) {
+  const lastWrites = Object.values(history).map((samples) => samples.findLast(([, , writes]) => writes)?.[0]);
+  clusterState = `${keys} ${level} ${lastWrites}`;
   if (!listing) return;
-  if (complete) listing.readIn = null; // the node was out of reach, or the token is another one
+  if (complete) listing.readIn = null; // the node was out of reach
   const hasFailed = listing.isIncomplete || (listing.error && !listing.error.isOfMore);
-  const isOutdated = listing.pages === 1 && !listing.error && listing.readIn !== clusterState;
-  if ((hasFailed || isOutdated) && !listing.reading && Date.now() >= listing.pausesUntil) readPage(listing, null);
+  const isOutdated = listing.pages > 0 && listing.readIn !== clusterState;
+  if ((hasFailed || isOutdated) && !listing.reading && Date.now() >= listing.pausesUntil) readPages(listing, null, listing.pages || 1);
 }
 
-// Reads the page at a cursor, or the first page, which replaces all rows. Returns its entries.
-async function readPage(own, cursor) {
+// Returns up to `count` pages from a cursor on, as one page.
+async function fetchPages(own, cursor, count) {
   const { prefix, separator, isSearch } = own.place;
-  const query = { prefix, limit: narrow.matches ? 12 : 50, ...(cursor && { cursor }) };
+  const all = { entries: [], next: cursor, count: 0 };
+  do {
+    const query = { prefix, limit: narrow.matches ? 12 : 50, ...(all.next && { cursor: all.next }) };
+    const page = await (isSearch ? entriesOf(query) : levelOf({ ...query, separator }));
+    all.entries.push(...page.entries);
+    all.next = page.next;
+    all.slots_skipped ||= page.slots_skipped;
+    all.count += 1;
+  } while (all.next && all.count < count && own === listing);
+  return all;
+}
+
+// Reads the pages at a cursor, or the first pages, which replace all rows. Returns their entries.
+async function readPages(own, cursor, count) {
   const begun = Date.now();
   const changes = new Map(); // those of the user while the page is on its way, which may lack them
-  Object.assign(own, { reading: changes, readIn: clusterState });
+  Object.assign(own, { reading: changes, readIn: cursor ? own.readIn : clusterState });
   draw();
-  const { page, error } = await (isSearch ? entriesOf(query) : levelOf({ ...query, separator })).then((page) => ({ page }), (error) => ({ error }));
+  const { page, error } = await fetchPages(own, cursor, count).then((page) => ({ page }), (error) => ({ error }));
   if (own !== listing || own.reading !== changes) return [];
   if (page) addPage(page, Boolean(cursor));
   else if (!own.pages) own.entries = [];
+  else if (!cursor) own.entries = own.entries.map(nameOnly);
   own.error = error && { text: error.message, isOfMore: Boolean(cursor) };
   own.reading = null;
   const pauseMs = error || own.isIncomplete ? 0 : PAUSE_PER_READ * (Date.now() - begun);
@@ -65,26 +86,28 @@ async function readPage(own, cursor) {
 }
 
 function addPage(page, isMore) {
-  const open = listing.entries.find((entry) => isKey(entry, openKey));
+  const open = listedEntry(openKey);
   const all = [...(isMore ? listing.entries : []), ...page.entries];
   if (!listing.pages) $("keys").scrollTop = 0;
   listing.entries = [...new Map(all.map((entry) => [idOf(entry), entry])).values()].sort(inKeyOrder);
-  listing.pages = isMore ? listing.pages + 1 : 1;
+  listing.pages = (isMore ? listing.pages : 0) + page.count;
   listing.cursor = page.next;
   listing.isIncomplete = Boolean(page.slots_skipped) || (isMore && listing.isIncomplete);
   const last = listing.entries.at(-1);
-  if (open && last && page.next && inKeyOrder(last, open) < 0) setEntry(open.key, open); // it is on a later page
+  if (open && last && page.next && inKeyOrder(last, open) < 0) setEntry(open.key, isMore ? open : nameOnly(open)); // it is on a later page
 }
 
 $("more").addEventListener("click", async () => {
   if (!listing.cursor) return;
-  const [first] = await readPage(listing, listing.cursor);
+  if (listing.reading) listing.readIn = null; // that read is given up
+  const [first] = await readPages(listing, listing.cursor, 1);
   const row = first && rowOf(idOf(first));
   row?.scrollIntoView({ block: narrow.matches ? "start" : "nearest" });
   if (row && !narrow.matches) $("keys").scrollTop = row.offsetTop;
   row?.querySelector("button")?.focus({ preventScroll: true });
 });
 
+const nameOnly = ({ key, isGroup }) => ({ key, isGroup }); // for an entry that could not be read again
 const isKey = (entry, key) => !entry.isGroup && entry.key === key;
 const idOf = (entry) => `${entry.isGroup ? "group" : "key"} ${sortKey(entry)}`;
 const rowOf = (id) => [...$("keys").children].find((row) => row.dataset.key === id);
@@ -113,8 +136,9 @@ export function showKey(key, about) {
   draw();
 }
 
-export function markOpen(key) {
+export function markOpen(key, below = key) {
   openKey = key;
+  panelKey = below;
   if (listing) draw();
 }
 
@@ -123,9 +147,9 @@ narrow.addEventListener("change", () => listing && draw());
 function draw() {
   const focused = document.activeElement;
   const rows = listing.entries.map(rowFor);
-  const at = narrow.matches ? listing.entries.findIndex((entry) => isKey(entry, openKey)) : -1;
-  if (at >= 0) rows.splice(at + 1, 0, panelRow);
-  placePanel(at >= 0);
+  const isInList = narrow.matches && panelKey !== null && belongsTo(listing.place, panelKey);
+  if (isInList) rows.splice(listing.entries.findLastIndex((entry) => inKeyOrder(entry, { key: panelKey }) <= 0) + 1, 0, panelRow);
+  placePanel(isInList);
   show($("keys"), rows, note());
   $("keys").ariaBusy = listing.pages || listing.error ? null : "true";
   $("more").hidden = !listing.cursor;
@@ -151,12 +175,12 @@ function note() {
 function rowFor(about) {
   const id = { "data-key": idOf(about) };
   if (typeof about.key !== "string") return element("li", { ...id, class: "quiet" }, `${keyText(about.key)} (not UTF-8, so it cannot be opened here)`);
-  const name = element("button", { type: "button" }, keyText(about.key));
+  const name = element("button", { type: "button" }, keyName(about.key));
   if (about.isGroup) return element("li", { ...id, class: "group", "data-group": about.key }, name, element("span", { class: "about" }, "group ›"));
   return element("li", { ...id, "data-name": about.key, ariaCurrent: about.key === openKey ? "true" : null }, name,
     element("span", { class: "preview" }, about.preview ?? ""),
     element("span", { class: "about" },
-      element("span", {}, about.problem ? "damaged" : about.type),
+      element("span", { class: "type" }, about.problem ? "damaged" : about.type),
       about.size !== undefined && element("span", {}, bytes(about.size)),
       about.expires_at && countdown(about.expires_at)));
 }

@@ -4,7 +4,7 @@
 // never replaces what the user has opened since. Input is never dropped without a question: whatever
 // removes a field calls `mayDiscard` first.
 
-import { $, element, keyText, press, withCode } from "./text.js";
+import { $, element, keyName, press, withCode } from "./text.js";
 
 export const panel = $("value");
 
@@ -28,11 +28,14 @@ export function showView(view) {
   return view;
 }
 
-export function showError(view, text) {
-  view.status.textContent = "";
-  view.alert.replaceChildren(...withCode(text));
+// Replaces the messages of a view. Call this once the panel is in its place, because it scrolls there.
+export function showMessages(view, status, alert = []) {
+  view.status.replaceChildren(...status);
+  view.alert.replaceChildren(...alert);
   view.messages.scrollIntoView({ block: "nearest" });
 }
+
+export const showError = (view, text) => showMessages(view, [], withCode(text));
 
 const fieldsOf = (part) => [...part.querySelectorAll("textarea, input:not([type=file])")];
 const hasInput = (part) => fieldsOf(part).some((field) => field.value !== field.defaultValue);
@@ -40,6 +43,12 @@ const hasInput = (part) => fieldsOf(part).some((field) => field.value !== field.
 // Asks whether the input in a part of the panel may be lost. Input that is being saved is not at risk.
 export function mayDiscard(part = panel) {
   return !hasInput(part) || Boolean(panel.querySelector(".busy")) || confirm("Discard your unsaved changes?");
+}
+
+// The texts of all editors that would be lost with the page.
+export function unsavedText() {
+  const areas = new Set([panel, ...unconfirmed].flatMap((part) => [...part.querySelectorAll("textarea")]));
+  return [...areas].filter((area) => area.value !== area.defaultValue).map((area) => area.value).join("\n\n");
 }
 
 // Whether the panel shows a key, and the user has not begun to change it.
@@ -55,10 +64,21 @@ function setBusy(view, isBusy) {
   for (const field of fieldsOf(view)) field.readOnly = isBusy;
 }
 
+// The result of the last change says nothing about what the user does next.
 panel.addEventListener("click", (event) => {
-  if (!event.target.closest(".busy button")) return;
-  event.preventDefault();
-  event.stopPropagation();
+  if (event.target.closest(".busy button")) {
+    event.preventDefault();
+    event.stopPropagation();
+  } else if (event.target.closest("button")) {
+    panel.firstChild.status.replaceChildren();
+  }
+}, { capture: true });
+
+// A held Enter repeats only in the text area where it began, and not wherever the focus goes next.
+let pressedIn = null;
+addEventListener("keydown", (event) => {
+  if (!event.repeat) pressedIn = event.target.closest("textarea");
+  else if (event.key === "Enter" && event.target !== pressedIn) event.preventDefault();
 }, { capture: true });
 
 // Runs `write`, which changes `key`, and returns whether it succeeded. After a success the view stays
@@ -66,8 +86,7 @@ panel.addEventListener("click", (event) => {
 // offers to bring it back with its input, by `restore`.
 export async function runChange(view, { key, progress, restore }, write) {
   setBusy(view, true);
-  view.status.textContent = progress;
-  view.alert.replaceChildren();
+  showMessages(view, [progress]);
   unconfirmed.add(view);
   try {
     await write();
@@ -93,7 +112,7 @@ function noticeOf(view, key, error, restore) {
     dismiss();
     restore(showView(view));
   };
-  const notice = element("p", { class: "problem" }, `Your change of ${keyText(key)} has failed. `, withCode(error.message), " ",
+  const notice = element("p", { class: "problem" }, "Your change of ", keyName(key), " has failed. ", withCode(error.message), " ",
     press("Show it", showAgain), " ", press("Dismiss", dismiss));
   return notice;
 }

@@ -6,10 +6,11 @@
 
 import { ask, askJson, bodyOf, entryOf, keyPath, received, token } from "./api.js";
 import { decode, unquoted } from "./editing.js";
-import { element } from "./text.js";
+import { mayWrite } from "./session.js";
+import { element, keyText } from "./text.js";
 
-export const SHOWN_BYTES_MAX = 262144;
-const OBJECT_BYTES_MAX = 1048576; // of text and JSON
+const SHOWN_BYTES_MAX = 262144;
+export const OBJECT_BYTES_MAX = 1048576; // of text and JSON
 
 // Only values that are not bytes come in a format that the request can choose.
 function kindOf(response, body) {
@@ -17,9 +18,23 @@ function kindOf(response, body) {
   return body[0] === '"'.charCodeAt(0) ? "text" : "JSON";
 }
 
+// Returns the slot of a key with its present nodes; undefined if the node does not answer.
+export const slotOf = (key) => askJson(`v1/cluster/slots?${new URLSearchParams({ key })}`).then(({ slots }) => slots[0], () => undefined);
+
+// Returns why this page cannot change a key, and what can; "" if no reason is known. The node checks
+// each write anyway.
+export async function whyReadOnly(key) {
+  if (!mayWrite(key)) return "Your token may not write this key.";
+  const { table } = await askJson(`v1/table?${new URLSearchParams({ key })}`).catch(() => ({}));
+  if (!table) return "";
+  const word = keyText(key) !== key || /^-|[`']/.test(key) ? "KEY" : key.replace(/^.*[^\w:./].*$/, "'$&'"); // for a shell
+  const how = key.startsWith(`${table}:`) ? `\`kvstore put ${word} --json\` or \`kvstore delete ${word}\`` : "the table's `build`, `repair` or `drop`";
+  return `This key belongs to the table ${keyText(table)}, whose indexes this page cannot update. Use ${how}.`;
+}
+
 // Returns the start of a value, with its type, version and slot. `about` is its entry for the list.
 export async function read(key) {
-  const placing = askJson(`v1/cluster/slots?${new URLSearchParams({ key })}`).catch(() => null);
+  const [placing, checking] = [slotOf(key), whyReadOnly(key)];
   const response = await ask(keyPath(key), { headers: { Range: `bytes=0-${SHOWN_BYTES_MAX - 1}` } }).catch((error) => {
     if (error.status !== 416) throw error;
     return ask(keyPath(key)); // an empty value has no range
@@ -37,7 +52,8 @@ export async function read(key) {
     text: kind === "text" ? unquoted(text) : text,
     version: response.headers.get("ETag"),
     expiresAt: response.headers.get("X-KV-Expires-At"),
-    slot: (await placing)?.slots?.[0],
+    slot: await placing,
+    readOnly: await checking,
   };
 }
 

@@ -73,6 +73,15 @@ export function keyText(key) {
   return isPlain ? key : `"${key.replace(ESCAPED, (one) => ESCAPES[one] ?? `\\u{${one.codePointAt(0).toString(16)}}`)}"`;
 }
 
+// Returns the nodes that show a name with its parts from left to right. Without them, a part in Arabic
+// or Hebrew changes places with the parts beside it. Invisible marks would be copied with the name.
+export function inParts(name) {
+  const isolated = (part) => (/[^\0-\u058f]/.test(part) ? element("bdi", {}, part) : part);
+  return isolated(name) === name ? [name] : name.split(/([!-/:-@[-`{-~]+)/).filter(Boolean).map(isolated);
+}
+
+export const keyName = (key) => inParts(keyText(key));
+
 // Returns a string with one character for each byte of the key, which sorts as the node sorts keys.
 export const sortKey = ({ key }) => (key.$bytes ? atob(key.$bytes) : String.fromCharCode(...new TextEncoder().encode(key)));
 

@@ -1,20 +1,23 @@
 // The views of one value: reading, editing, replacing and deleting it, and creating a key.
 //
 // They tell the rest of the page what happens through `on`: `changed(key, about)` with the key's entry
-// for the list, or null if it is gone; `located(place)`; `created(key)`; `deleted(key)`;
-// `restored(view)`; and `closed()`.
+// for the list, or null if it is gone; `located(key, slot)`; `created(key)`; `deleted(key)`;
+// `restored(view)`; and `closed()`. The view of a stored key has `refresh(about)`, for each report of the cluster.
 
 import { entryOf } from "./api.js";
+import { damageBy, isEditable, typeChangeBy } from "./changes.js";
 import { forEditing, hex, HEX_BYTES_MAX, isJson, looksLikeJson, pretty, restored } from "./editing.js";
 import { countdown, expiryFields } from "./expiry.js";
-import { isOnlyReading, isShown, mayDiscard, newView, runChange, showError, showView } from "./panel.js";
-import { download, expire, read, remove, SHOWN_BYTES_MAX, store } from "./stored.js";
-import { bytes, element, keyText, press, withCode } from "./text.js";
+import { isOnlyReading, isShown, mayDiscard, newView, runChange, showError, showMessages, showView } from "./panel.js";
+import { download, expire, OBJECT_BYTES_MAX, read, remove, slotOf, store, whyReadOnly } from "./stored.js";
+import { bytes, element, keyName, keyText, press, show, withCode } from "./text.js";
 
+const ARRAY = "NumPy array";
+const UNTYPED = "application/octet-stream";
 const JSON_TYPES = /[/+]json\s*(;|$)/;
 
 export function openValue(key, on) {
-  const waiting = newView(key, element("p", { class: "quiet" }, `Reading ${keyText(key)} …`));
+  const waiting = newView(key, element("p", { class: "quiet" }, "Reading ", keyName(key), " …"));
   return load(showView(waiting), key, on);
 }
 
@@ -23,53 +26,65 @@ async function load(view, key, on, note = "") {
   const { value, error } = await read(key).then((value) => ({ value }), (error) => ({ error }));
   if (!isShown(view)) return;
   const next = showView(value ? viewOf(value, on) : newView(key, heading(key), actions(press("Try again", () => openValue(key, on)))));
-  next.status.textContent = note;
-  if (error) next.alert.append(...withCode(error.message));
   if (error?.status === 404) on.changed(key, null);
   if (value?.about) on.changed(key, value.about);
-  const slot = value?.slot;
-  on.located(slot && { key, slot: slot.slot, members: slot.members.length ? slot.members : [slot.primary].filter(Boolean) });
+  on.located(key, value?.slot);
+  if (note) showMessages(next, [note]);
+  if (error) next.alert.append(...withCode(error.message));
 }
 
-const heading = (key) => element("h3", {}, keyText(key));
+const heading = (key) => element("h3", {}, keyName(key));
+const leaderOf = (slot) => (slot ? `, ${slot.primary ? `led by ${slot.primary}` : "no known leader"}` : "");
 const fact = (name, ...value) => [element("dt", {}, name), element("dd", {}, ...value)];
 const actions = (...buttons) => element("div", { class: "actions" }, buttons);
 
 // The functions below get an `open` value: the `value` itself, `on`, its `view`, the part of the view
 // that has the `content` or the editor, and the fields for the `expiry`.
 function viewOf(value, on) {
-  const { key, slot } = value;
+  const { key, slot, about, readOnly } = value;
   const content = element("div");
   const open = { value, on, content, expiry: expiryFields() };
   const inContent = (text, action, kind) => press(text, () => mayDiscard(content) && action(), kind);
   const forms = formsOf(value);
+  const leader = element("span", { class: "leader" }, leaderOf(slot));
+  const outdated = element("p", { class: "warning", hidden: true }, "This key has changed since you opened it. ",
+    press("Show the new value", () => mayDiscard() && openValue(key, on), "quiet"));
   open.view = newView(key, [
     heading(key),
-    element("dl", {}, fact("Type", value.about?.type ?? value.contentType), fact("Size", bytes(value.size)), fact("Expires", expiryOf(open)),
-      fact("Version", value.version), slot && fact("Slot", `${slot.slot}, led by ${slot.primary ?? "nobody"}`)),
+    element("dl", {}, fact("Type", about?.type ?? value.contentType), fact("Size", bytes(about?.size ?? value.size)), fact("Expires", expiryOf(open)),
+      fact("Version", value.version), slot && fact("Slot", slot.slot, leader), (about?.arrays ?? []).flatMap((line) => fact("Array", line))),
+    outdated,
+    element("p", { class: "quiet read-only" }, withCode(readOnly)),
     actions(
-      value.text !== null && value.isWhole && inContent("Edit", () => edit(open)),
+      !readOnly && isEditable(value) && inContent("Edit", () => edit(open)),
       press("Download", () => download(value).catch((error) => error.name === "AbortError" || showError(open.view, error.message))),
-      ...upload(open, "Replace with a file"),
-      inContent("Delete", () => askToDelete(open), "danger"),
+      ...(readOnly ? [] : [...upload(open, "Replace with a file"), inContent("Delete", () => askToDelete(open), "danger")]),
       forms.length > 1 && element("span", { class: "forms" }, forms.map((form) => inContent(form.name, () => showForm(open, form), "quiet")))),
   ], content);
+  open.view.refresh = async (listed) => {
+    if (listed?.version && `"${listed.version}"` !== value.version) outdated.hidden = false;
+    const present = await slotOf(key);
+    show(leader, leaderOf(present));
+    if (isShown(open.view)) on.located(key, present);
+  };
   showForm(open, forms[0]);
   return open.view;
 }
 
 // The forms in which a value can be read, the most readable one first.
-function formsOf({ body, text, kind, contentType }) {
-  const forms = [{ name: "Hex", text: hex(kind === "text" ? new TextEncoder().encode(text) : body), bytesMax: HEX_BYTES_MAX }];
+function formsOf({ about, body, text, isWhole, kind, contentType }) {
+  const raw = kind === "text" ? new TextEncoder().encode(text) : body;
+  const forms = [{ name: "Hex", text: hex(raw), isWhole: isWhole && raw.length <= HEX_BYTES_MAX }];
   if (text === null) return forms;
-  forms.unshift({ name: "Text", text, bytesMax: SHOWN_BYTES_MAX });
+  forms.unshift({ name: "Text", text, isWhole });
   const isIndented = kind === "JSON" || (kind === "bytes" && (JSON_TYPES.test(contentType) || looksLikeJson(text)));
-  if (isIndented && pretty(text) !== text) forms.unshift({ name: "JSON", text: pretty(text), bytesMax: SHOWN_BYTES_MAX });
+  if (isIndented && pretty(text) !== text) forms.unshift({ name: "JSON", text: pretty(text), isWhole });
+  if (about?.type === ARRAY) forms.unshift({ name: "Array", text: about.preview, isWhole: true });
   return forms;
 }
 
-function showForm({ value, content }, { text, bytesMax }) {
-  const note = value.size > bytesMax ? "This is only the start. Download the value to see all of it." : "";
+function showForm({ content }, { text, isWhole }) {
+  const note = isWhole ? "" : "This is only the start. Download the value to see all of it.";
   content.replaceChildren(element("p", { class: "quiet" }, note), element("pre", { tabIndex: 0 }, text));
 }
 
@@ -91,7 +106,7 @@ function expiryOf(open) {
     event.preventDefault();
     set(() => open.expiry.seconds({ isRequired: true }), "The expiry was changed.");
   });
-  const shown = element("span", {}, value.expiresAt ? countdown(value.expiresAt) : "never", " ", press("Change", () => {
+  const shown = element("span", {}, value.expiresAt ? countdown(value.expiresAt) : "never", " ", !value.readOnly && press("Change", () => {
     shown.replaceWith(form);
     number.focus();
   }, "quiet"));
@@ -99,7 +114,7 @@ function expiryOf(open) {
 }
 
 // Shows a text field and its buttons in the content, and returns the field. Escape cancels.
-function showEditor({ content }, { text, label, options, save, cancel }) {
+function showEditor(open, { text, label, options, save, cancel }) {
   const area = element("textarea", { defaultValue: forEditing(text), "aria-label": label, spellcheck: false });
   const close = () => mayDiscard() && cancel();
   area.addEventListener("keydown", (event) => {
@@ -107,7 +122,14 @@ function showEditor({ content }, { text, label, options, save, cancel }) {
     event.stopPropagation(); // the value stays open
     close();
   });
-  content.replaceChildren(area, actions(options, press("Save", () => save(restored(text, area.value)), "primary"), press("Cancel", close)));
+  const saveOrRefuse = () => {
+    try {
+      save(restored(text, area.value));
+    } catch (error) {
+      showError(open.view, error.message);
+    }
+  };
+  open.content.replaceChildren(area, actions(options, press("Save", saveOrRefuse, "primary"), press("Cancel", close)));
   return area;
 }
 
@@ -115,7 +137,10 @@ function edit(open) {
   const { value, on, expiry } = open;
   const save = (text) => {
     const breaksJson = value.kind === "bytes" && JSON_TYPES.test(value.contentType) && isJson(value.text) && !isJson(text);
-    if (breaksJson && !confirm("This is not valid JSON any more. Save it anyway?")) return;
+    const damage = damageBy(value, text);
+    if (damage) throw new Error(`${damage} Nothing was saved. Make this change with a program.`);
+    const doubt = breaksJson ? "This is not valid JSON any more." : typeChangeBy(value, text);
+    if (doubt && !confirm(`${doubt} Save it anyway?`)) return;
     change(open, "Saving …", "Saved.", () => store(value, text, expiry.seconds()));
   };
   const text = value.kind === "JSON" ? pretty(value.text) : value.text;
@@ -129,7 +154,14 @@ export function createValue(key, on) {
   const open = { value, on, content: element("div"), expiry: expiryFields() };
   const { number, unit } = open.expiry;
   const expires = element("dl", {}, fact("Expires", element("span", {}, "in ", number, unit, element("span", { class: "quiet" }, "optional"))));
-  open.view = newView(null, [element("h3", {}, "New key"), name, expires, actions(...upload(open, "Upload a file"))], open.content);
+  const readOnly = element("p", { class: "warning read-only", "aria-live": "polite" });
+  open.view = newView(null, [element("h3", {}, "New key"), name, readOnly, expires, actions(...upload(open, "Upload a file"))], open.content);
+  const checkName = async (typed) => {
+    const why = typed && await whyReadOnly(typed);
+    if (typed === name.value) show(readOnly, withCode(why));
+  };
+  name.addEventListener("input", () => checkName(name.value));
+  checkName(name.value);
 
   const kind = element("select", { "aria-label": "Store as" }, ["text", "JSON"].map((one) => element("option", {}, one)));
   const save = (text) => change(open, "Saving …", "Saved.", () => store({ ...named(value), kind: kind.value }, text, open.expiry.seconds()).catch((error) => {
@@ -151,14 +183,32 @@ function named(value) {
   return value;
 }
 
-// Returns a button and its hidden file field. A key keeps its type, unless the user agrees to bytes.
+// Returns the type with which a file replaces a value. That is the value's own, unless the user agrees to another.
+async function typeFor(file, value) {
+  const agree = (why, question) => {
+    if (!confirm(`${why}\n\n${question}`)) throw new Error(`${why} Nothing was stored.`);
+  };
+  if (value.kind === "JSON" && file.size <= OBJECT_BYTES_MAX) {
+    const text = await file.text();
+    const hasUnreadArray = !value.isWhole && (value.about?.arrays || value.about?.type === ARRAY);
+    const doubt = hasUnreadArray ? "This replaces a NumPy array, which could become unreadable." : damageBy(value, text) ?? typeChangeBy(value, text);
+    if (doubt) agree(doubt, `Store ${file.name} anyway?`);
+  }
+  const own = value.contentType.split(";")[0].trim().toLowerCase();
+  if (value.kind !== "bytes" || ["", UNTYPED, file.type].includes(own)) return value;
+  const why = `This key has the type ${own}, but ${file.name} has ${file.type ? `the type ${file.type}` : "an unknown type"}.`;
+  agree(why, file.type ? `Change the key's type to ${file.type}?` : `Store the file as ${own}?`);
+  return { ...value, contentType: file.type || value.contentType };
+}
+
+// Returns a button and its hidden file field.
 function upload(open, label) {
   const { value, content, expiry } = open;
   const input = element("input", { type: "file", hidden: true });
   const send = async (file) => {
-    const asBytes = { ...named(value), kind: "bytes", contentType: file.type || "application/octet-stream" };
+    const asBytes = { ...named(value), kind: "bytes", contentType: file.type || UNTYPED };
     try {
-      await store(value.version ? value : asBytes, file, expiry.seconds());
+      await store(value.version ? await typeFor(file, value) : asBytes, file, expiry.seconds());
     } catch (error) {
       if (!error.isUnfit) throw error;
       const why = `${file.name} cannot be stored as ${value.kind}. ${error.message}`;
@@ -176,11 +226,13 @@ function upload(open, label) {
 
 function askToDelete({ value, on, view, content }) {
   const { key } = value;
-  const sure = press(`Delete ${keyText(key)}`, async () => {
+  const sure = press(["Delete ", ...keyName(key)], async ({ detail: clicks }) => {
+    if (clicks > 1) return; // the second half of a double click on "Delete"
     if (!(await runChange(view, { key, progress: "Deleting …", restore: on.restored }, () => remove(value)))) return;
     if (!isShown(view)) return on.changed(key, null);
-    showView(newView(null, [])).status.textContent = `${keyText(key)} is deleted.`;
-    return on.deleted(key);
+    const result = showView(newView(null, []));
+    on.deleted(key);
+    return showMessages(result, [...keyName(key), " is deleted."]);
   }, "danger");
   content.replaceChildren(element("p", {}, "This cannot be undone."), actions(sure, press("Keep it", () => mayDiscard() && openValue(key, on))));
   sure.focus();

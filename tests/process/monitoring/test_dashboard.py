@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import struct
 import time
 import urllib.request
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from itertools import pairwise
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -14,6 +16,7 @@ from uuid import uuid4
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from msgpack import ExtType
 from playwright.sync_api import expect
 
 import kvstore
@@ -23,10 +26,13 @@ from kvstore.http.problems import failure
 from kvstore.node.status.history import START_GRACE_MS
 from tests.support.browser import CHROMIUM, running_browser
 from tests.support.local_up import up
+from tests.support.secure_cluster import run
+from tests.support.tables import New, assert_indexes_match, new_code
 from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from pathlib import Path
 
     from playwright.sync_api import BrowserContext, Dialog, Locator, Page, Route
 
@@ -37,6 +43,8 @@ pytestmark = [
     pytest.mark.longest,
     pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium on PATH"),
 ]
+ARRAY = {"dtype": "<f4", "shape": [2, 4], "data": struct.pack("<8f", 0.1, *range(1, 8))}
+"""The stored form of a NumPy array."""
 EVIL = "<img src=x onerror=document.title='run'>"
 TIMEOUT_MS = 60_000
 HAS_BROKEN_WORD = r"""({ firstChild: text }) => [...text.data.matchAll(/\S+/g)].some((word) => {
@@ -947,3 +955,295 @@ def test_a_link_to_a_missing_key_says_so(page: Page, local: Up) -> None:
     page.goto(f"{local.page}#key=missing")
     expect(page.locator("#value h3")).to_have_text("missing")
     expect(page.locator("#value [role=alert]")).to_have_text("This key does not exist.")
+
+
+def save(page: Page, old: str, new: str) -> None:
+    """Try to save the open value with a word replaced."""
+    area = page.locator("#value textarea")
+    area.fill(area.evaluate("(area) => area.defaultValue").replace(old, new))
+    button(page, "Save").click()
+
+
+def test_an_array_shows_its_numbers_and_has_no_editor(page: Page, db: kvstore.Client) -> None:
+    large = {"dtype": ">i8", "shape": [50_000], "data": struct.pack(">q", 2**60 + 1) * 50_000}
+    db.put_many({"array:small": ARRAY, "array:large": large})
+    for key, shown in [
+        ("array:large", f"int64, shape (50000,): {2**60 + 1}, "),
+        ("array:small", "float32, shape (2, 4): 0.1, 1.0, 2.0, "),
+    ]:
+        open_key(page, key)
+        expect(page.locator("#value pre")).to_contain_text(shown)
+        expect(page.locator("#keys li[aria-current]")).to_contain_text(shown)
+        expect(page.locator("#value dd").first).to_have_text("NumPy array")
+        expect(button(page, "Edit")).to_have_count(0)
+    asked = answer_next(page, agree=False)
+    choose_file(page, "a.json", b'{"dtype": "<f4"}', "application/json")
+    expect(page.locator("#value [role=alert]")).to_contain_text("Nothing was stored.")
+    assert "NumPy array" in asked[0]
+    assert db.get("array:small") == ARRAY
+
+
+def test_binary_parts_of_a_record_cannot_be_edited(page: Page, db: kvstore.Client) -> None:
+    record = {"title": "old", "vectors": [ARRAY], "other": ExtType(7, b"abc")}
+    db.put("parts", record)
+    open_key(page, "parts")
+    expect(page.locator("#value dl")).to_contain_text("vectors[0]: float32, shape (2, 4): 0.1, ")
+    for old, new in [("<f4", "<f8"), ('"shape"', '"size"'), (" 2,", " 2.0,"), ("YWJj", "YWI=")]:
+        button(page, "Edit").click()
+        save(page, old, new)
+        expect(page.locator("#value [role=alert]")).to_contain_text("could become unreadable")
+        answer_next(page, agree=True)
+        button(page, "Cancel").click()
+        expect(page.locator("#value pre")).to_be_visible()
+    change(page, "old", "new")
+    assert db.get("parts") == record | {"title": "new"}
+
+
+def test_an_edit_that_changes_a_type_asks_first(page: Page, db: kvstore.Client) -> None:
+    for n, (value, old, new, question) in enumerate(
+        [
+            (5, "5", "5.5", "the value from an integer to a number with a fraction"),
+            ({"a": {"age": 5}}, "5", '"5"', "a.age from an integer to text"),
+            ({"at": datetime(2026, 1, 5, tzinfo=UTC)}, "$datetime", "x", "at from a time to"),
+        ]
+    ):
+        db.put(f"typed:{n}", value)
+        open_key(page, f"typed:{n}")
+        button(page, "Edit").click()
+        asked = answer_next(page, agree=False)
+        save(page, old, new)
+        until(page, asked.copy, "the question")
+        assert question in asked[0]
+        assert db.get(f"typed:{n}") == value
+        answer_next(page, agree=True)
+        button(page, "Save").click()
+        expect(page.locator("#value")).to_contain_text("Saved.")
+
+
+def test_bytes_that_only_look_like_utf_8_stay_readable(page: Page, db: kvstore.Client) -> None:
+    db.put("looks:pdf", b"%PDF-1.4 startxref 9", content_type="application/pdf")
+    db.put("looks:latin", b"Koeln", content_type="text/plain; charset=iso-8859-1")
+    open_key(page, "looks:pdf")
+    expect(button(page, "Edit")).to_have_count(0)
+    open_key(page, "looks:latin")
+    button(page, "Edit").click()
+    save(page, "oe", "ö")
+    expect(page.locator("#value [role=alert]")).to_contain_text("iso-8859-1")
+    assert db.get("looks:latin") == b"Koeln"
+
+
+def test_a_held_enter_presses_only_one_button(page: Page, db: kvstore.Client) -> None:
+    db.put("held", "text")
+    open_key(page, "held")
+    for name, next_focus in [("Edit", "textarea"), ("Delete", ".danger >> nth=1")]:
+        button(page, name).focus()
+        for _ in range(4):
+            page.keyboard.down("Enter")
+        page.keyboard.up("Enter")
+        expect(page.locator(f"#value {next_focus}")).to_be_focused()
+        if name == "Edit":
+            expect(page.locator("#value textarea")).to_have_value("text")
+    button(page, "Keep it").click()
+    expect(page.locator("#value pre")).to_have_text("text")
+
+
+def test_a_file_of_another_type_replaces_a_key_only_after_a_question(
+    page: Page, db: kvstore.Client
+) -> None:
+    db.put("logo", b"\x89PNG", content_type="image/png")
+    open_key(page, "logo")
+    for name, mime_type in [("a.pdf", "application/pdf"), ("unknown", "")]:
+        answer_next(page, agree=False)
+        choose_file(page, name, b"%PDF", mime_type)
+        expect(page.locator("#value [role=alert]")).to_contain_text(name)
+    assert db.get("logo") == b"\x89PNG"
+    choose_file(page, "b.png", b"\x89PNG2", "image/png")
+    expect(page.locator("#value")).to_contain_text("b.png is stored.")
+    answer_next(page, agree=True)
+    choose_file(page, "a.pdf", b"%PDF", "application/pdf")
+    expect(page.locator("#value")).to_contain_text("a.pdf is stored.")
+    assert db.get_entry("logo").content_type == "application/pdf"
+
+
+def test_each_line_keeps_its_own_end(page: Page, db: kvstore.Client) -> None:
+    many = "".join(f"{n}{end}" for n in range(1_500) for end in ("\n", "\r\n"))
+    for n, (old, new) in enumerate(
+        [
+            ("1\r\nb\nc\rd\n2\r\n", "3\r\nb\nc\rd\n4\r\n"),
+            ("a\r\nb\nc\r\nd", "A\r\nnew\r\nb\nc\r\nD"),
+            ("x\r\nx\nx\rend\n", "y\r\nx\nx\rEnd\n"),
+            ("gone\na\r\n\n\r\nb\n", "a\r\n\n\r\nB\n"),
+            ("a\rb\nc", "a\r\r\nc"),  # CR and LF alone would make one line of two
+            (f"a\r{many}b", f"A\r{many}B"),
+        ]
+    ):
+        db.put(f"ends:{n}", old)
+        open_key(page, f"ends:{n}")
+        button(page, "Edit").click()
+        area = page.locator("#value textarea")
+        area.evaluate("(area, text) => { area.value = text; }", new)  # `fill` takes long
+        button(page, "Save").click()
+        expect(page.locator("#value")).to_contain_text("Saved.")
+        assert db.get(f"ends:{n}") == new
+
+
+def test_a_record_of_a_table_names_the_commands_that_change_it(
+    page: Page, local: Up, db: kvstore.Client
+) -> None:
+    db.delete_prefix("user:")  # of other tests
+    users = new_code(db)
+    users.build()
+    users.put(New(1, "a", "Rome"))
+    (key,) = (key for key, _ in db.scan("user:0"))
+    open_key(page, key)
+    expect(page.locator("#value")).to_contain_text(f"kvstore put {key} --json")
+    expect(page.locator("#value")).to_contain_text(f"kvstore delete {key}")
+    changing = re.compile("^(Edit|Delete|Change|Replace)")
+    expect(page.locator("#value").get_by_role("button", name=changing)).to_have_count(0)
+    corrected = json.dumps(db.get(key) | {"city": "Oslo"})
+    run("put", key, "--json", corrected, "--url", local.url)
+    expect(page.locator("#keys .preview")).to_contain_text("Oslo")
+    assert_indexes_match(db)
+    search(page, "user:")
+    button(page, "New key").click()
+    expect(page.locator("#value")).to_contain_text("belongs to the table")
+    page.get_by_label("Name of the new key").fill("users")
+    expect(page.locator("#value")).not_to_contain_text("belongs to the table")
+    answer_next(page, agree=True)  # to discard the name
+    open_key(page, "user.table")
+    expect(page.locator("#value")).to_contain_text("build, repair or drop")
+
+    db.delete_prefix("user.")  # ends the table
+    open_key(page, key)
+    change(page, "Oslo", "Bern")
+
+
+def test_saved_is_not_said_of_unsaved_input(page: Page, db: kvstore.Client) -> None:
+    db.put("again", "one")
+    open_key(page, "again")
+    change(page, "one", "two")
+    button(page, "Edit").click()
+    expect(page.locator("#value")).not_to_contain_text("Saved.")
+
+
+def test_all_pages_of_the_list_follow_a_change(page: Page, db: kvstore.Client) -> None:
+    db.put_many({f"follow:{n:02}": "old" for n in range(60)})
+    search(page, "follow:")
+    button(page, "More keys").click()
+    button(page, "follow:55").click()
+    expect(page.locator("#value pre")).to_have_text("old")
+    db.put_many({"follow:00": "new", "follow:55": "new"})
+    previews = page.locator("#keys .preview")
+    expect(previews).to_have_text(["new" if n in (0, 55) else "old" for n in range(60)])
+    button(page, "Show the new value").click()
+    expect(page.locator("#value pre")).to_have_text("new")
+
+
+def test_an_open_key_shows_its_present_nodes(window: BrowserContext, tmp_path: Path) -> None:
+    with up(tmp_path / "var", slot_count=16) as local:
+        local.wait_for("Try these")
+        with new_tab(window, local) as page:
+            slots = f"{local.page}v1/cluster/slots?key="
+            keys = (f"led:{n}" for n in range(200))
+            key = next(
+                k for k in keys if page.request.get(slots + k).json()["slots"][0]["primary"] == "n2"
+            )
+            put(local, key, 1)
+            open_key(page, key)
+            facts = page.locator("#value dl")
+            expect(facts).to_contain_text("led by n2")
+            button(page, "Edit").click()
+            page.locator("#value textarea").fill("2")
+            button(page, "kill n2").click()
+            expect(facts).to_contain_text(re.compile("led by n[13]"))
+            expect(page.locator("#value textarea")).to_have_value("2")
+            button(page, "kill n1").click()
+            expect(facts).not_to_contain_text("led by", use_inner_text=True)
+
+
+def test_the_size_of_a_text_is_that_of_its_characters(page: Page, db: kvstore.Client) -> None:
+    for text, size in [("abc", "3 B"), ('é"\n', "4 B"), ('"' * 204_800, "200.0 KiB")]:
+        db.put(f"size:{size}", text)
+        open_key(page, f"size:{size}")
+        expect(page.locator("#value dd").nth(1)).to_have_text(size)
+        expect(page.locator("#keys li[aria-current]")).to_contain_text(size)
+
+
+@pytest.mark.parametrize("width", [375, 1280])
+def test_back_returns_to_the_place_in_the_list(page: Page, db: kvstore.Client, width: int) -> None:
+    last = 20 if width == 375 else 80  # on the second page
+    db.put_many({f"back{width}:{n:02}": n for n in range(99)} | {f"back{width}:{last}:a": 1})
+    page.set_viewport_size({"width": width, "height": 600})
+    page.evaluate(f"location.hash = 'prefix=back{width}:&separator=:'")
+    expect(button(page, f"back{width}:00")).to_be_visible()
+    button(page, "More keys").click()
+    group = button(page, f"back{width}:{last}:")
+    group.click()
+    expect(button(page, f"back{width}:{last}:a")).to_be_in_viewport()
+    page.go_back()
+    expect(group).to_be_in_viewport()
+    if width == 375:
+        button(page, "back375:20").click()
+        expect(page.locator("#value pre")).to_have_text("20")
+        page.go_back()
+        expect(page.locator("#value")).to_be_hidden()
+        expect(button(page, "back375:20")).to_be_in_viewport()
+
+
+def test_a_telephone_shows_the_result_of_a_change(page: Page, db: kvstore.Client) -> None:
+    db.put_many({f"result:{n:02}": n for n in range(36)})
+    page.set_viewport_size({"width": 375, "height": 500})
+    search(page, "result:")
+    for shown in (24, 36):
+        button(page, "More keys").click()
+        expect(page.locator("#keys li[data-name]")).to_have_count(shown)
+    status = page.locator("#value [role=status]")
+    button(page, "New key").click()
+    page.get_by_label("Name of the new key").fill("result:33a")
+    page.locator("#value textarea").fill("new")
+    button(page, "Save").click()
+    expect(status).to_have_text("Saved.")
+    expect(status).to_be_in_viewport()
+    button(page, "Delete").click()
+    button(page, "Delete result:33a").click()
+    expect(status).to_have_text("result:33a is deleted.")
+    expect(status).to_be_in_viewport()
+    expect(button(page, "result:34")).to_be_in_viewport()
+
+
+def test_a_long_content_type_leaves_room_for_the_name(page: Page, db: kvstore.Client) -> None:
+    db.put("report.docx", b"PK", content_type=f"application/vnd.{'officedocument.' * 12}")
+    open_key(page, "report.docx")
+    for width in (1280, 375):
+        page.set_viewport_size({"width": width, "height": 700})
+        assert button(page, "report.docx").evaluate(HAS_BROKEN_WORD) is False
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+def test_the_parts_of_a_name_stay_in_order(page: Page, db: kvstore.Client) -> None:
+    key = "rtl:مستخدم:12:שלום/7"
+    db.put(key, 1)
+    open_key(page, key)
+    button(page, "Delete").click()
+    places_of_ascii = """(name) => {
+      const texts = document.createTreeWalker(name, NodeFilter.SHOW_TEXT);
+      const range = new Range();
+      const places = [];
+      while (texts.nextNode()) for (const { index } of texts.currentNode.data.matchAll(/[!-~]/g)) {
+        range.setStart(texts.currentNode, index);
+        range.setEnd(texts.currentNode, index + 1);
+        places.push(range.getBoundingClientRect().x);
+      }
+      return places;
+    }"""
+    for name in (button(page, key), page.locator("#value h3"), button(page, f"Delete {key}")):
+        places = name.evaluate(places_of_ascii)
+        assert places == sorted(places)
+
+
+def test_a_time_without_a_zone_is_refused_with_that_reason(page: Page, db: kvstore.Client) -> None:
+    db.put("when", datetime(2026, 1, 5, tzinfo=UTC))
+    open_key(page, "when")
+    button(page, "Edit").click()
+    save(page, "Z", "")
+    expect(page.locator("#value [role=alert]")).to_contain_text("has no time zone")
