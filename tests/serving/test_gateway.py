@@ -462,6 +462,39 @@ async def test_a_gateway_without_keys_answers_only_under_its_own_names(service):
     assert await status("/health", "pages.example") == 200
 
 
+async def test_the_error_for_a_dead_replica_is_in_the_words_of_the_gateway(service):
+    await service.start(Limits(), wait_s=0)
+    service._register("one", "chat", free_ports(1))
+    status, text = await service.ask("Tokyo")
+    assert status == 503
+    assert json.loads(text)["error"]["message"] == (
+        "'chat' cannot answer now: its replica failed (it cannot be reached). "
+        "Try again, or check `kvstore models replicas`"
+    )
+
+
+@pytest.mark.parametrize(
+    ("refusal", "why"),
+    [
+        (web.HTTPServiceUnavailable, "(its engine is not available)"),
+        (web.HTTPBadGateway, "its engine failed"),
+    ],
+)
+async def test_what_a_replica_says_about_its_engine_is_only_logged(service, refusal, why):
+    async def refuse(_):
+        raise refusal(text="Cannot connect to host 127.0.0.1:1 ssl:default")
+
+    await service.start(Limits(), wait_s=0)
+    app = web.Application()
+    app.router.add_post("/v1/chat/completions", refuse)
+    async with Server(app) as server:
+        for name in ("one", "two"):
+            service._register(name, "chat", server.port)
+        _, text = await service.ask("Tokyo")
+    assert why in text
+    assert "127.0.0.1" not in text
+
+
 async def test_a_replica_without_tls_can_be_left_out(service):
     await service.start(Limits(), wait_s=0, require_tls=True)
     await service.engine()

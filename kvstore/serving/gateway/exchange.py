@@ -168,7 +168,7 @@ class Exchange:
         try:
             reply = await attempt.run(self._headers, send, self._check)
         except ReplicaFailed as failure:
-            log.warning("replica failed", replica=replica.name, why=str(failure))
+            log.warning("replica failed", replica=replica.name, why=failure.detail or str(failure))
             has_sent = attempt.first_sent_at is not None
             self._failover.on_failure(replica, failure.kind, has_sent=has_sent)
             self._metrics.note_failure(self._model, replica.name)
@@ -210,8 +210,11 @@ class Exchange:
                 raise unknown_response()
             if time.monotonic() > self._begun_at + self._upstream.wait_s:
                 with_tls = " with TLS" if self._upstream.replicas.any_lacks_tls(self._model) else ""
-                why = last or f"no replica{with_tls} serves it"
-                message = f"{self._call.name!r} cannot answer now: {why}"
+                why = f"no replica{with_tls} serves it"
+                if self._asked:  # since the last wait, so the replica was still listed
+                    why = f"its replica failed ({last})"
+                advice = "Try again, or check `kvstore models replicas`"
+                message = f"{self._call.name!r} cannot answer now: {why}. {advice}"
                 raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
             self._asked.clear()
             await asyncio.sleep(

@@ -130,18 +130,31 @@ class Failure(Enum):
     TIMEOUT = auto()
 
 
+_REPLICA_ERRORS: Final[Mapping[int, tuple[str, Failure]]] = {
+    HTTPStatus.FORBIDDEN: ("it has been restarted", Failure.UNAVAILABLE),  # with a new secret
+    HTTPStatus.BAD_GATEWAY: ("its engine failed", Failure.BROKEN),
+    HTTPStatus.SERVICE_UNAVAILABLE: ("its engine is not available", Failure.UNAVAILABLE),
+}
+"""The meaning of a replica's own errors. Unlike those of its engine, they name no revision."""
+
+
 class ReplicaFailed(Exception):
     """The replica gave no answer, or an incomplete one.
 
     Attributes:
         kind: How the attempt failed.
         reply: The engine's own error response, for `Failure.ERROR`.
+        detail: The underlying error, for the log. Unlike the message, clients do not see it,
+            because it can contain internal addresses.
     """
 
-    def __init__(self, why: str, kind: Failure, reply: Reply | None = None) -> None:
+    def __init__(
+        self, why: str, kind: Failure, reply: Reply | None = None, *, detail: str = ""
+    ) -> None:
         super().__init__(why)
         self.kind = kind
         self.reply = reply
+        self.detail = detail
 
 
 class ClientLeft(Exception):
@@ -233,7 +246,8 @@ class Attempt:
                 return self._unstreamed_reply(response.status, await response.read())
         except aiohttp.ClientError as error:
             if response is None:
-                raise ReplicaFailed(str(error), Failure.UNAVAILABLE) from error
+                why = "it cannot be reached"
+                raise ReplicaFailed(why, Failure.UNAVAILABLE, detail=str(error)) from error
             raise ReplicaFailed("its connection broke", Failure.BROKEN) from error
         finally:
             self.replica.calls -= 1
@@ -385,9 +399,10 @@ class Attempt:
             ReplicaFailed: ``status`` shows that the replica or its inference engine is at fault.
         """
         text = body[:2_000].decode(errors="replace")
-        # A 403 without a revision comes from the replica itself, whose secret has changed.
-        has_other_secret = status == HTTPStatus.FORBIDDEN and not self.revision
-        if has_other_secret or status in _UNAVAILABLE_STATUSES:
+        if not self.revision and status in _REPLICA_ERRORS:
+            why, kind = _REPLICA_ERRORS[status]
+            raise ReplicaFailed(why, kind, detail=text)
+        if status in _UNAVAILABLE_STATUSES:
             raise ReplicaFailed(text, Failure.UNAVAILABLE)
         if status == HTTPStatus.BAD_GATEWAY:
             raise ReplicaFailed(text, Failure.BROKEN)
