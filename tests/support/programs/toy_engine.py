@@ -9,6 +9,8 @@ first name that the prompt contains. LOG says that a client left before the end.
 the file are settings:
 
 ``delay_s``     the pause before each word
+``context``     the words that a chat and its answer may have together. As in llama.cpp, a longer
+                chat gets 400, and an answer that reaches the limit ends with "length"
 ``broken``      the engine does not start
 ``host``        the address to listen on; only in a network namespace of the test
 ``names``       it answers only to these names, as with ``--served-model-name``
@@ -47,6 +49,7 @@ from pathlib import Path
 FOLDER, PORT, *LOG = sys.argv[1:]
 FACTS = json.loads(Path(FOLDER, "facts.json").read_text())
 DELAY_S = FACTS.pop("delay_s", 0)
+CONTEXT = FACTS.pop("context", sys.maxsize)
 NAMES = FACTS.pop("names", None)
 EMBEDS = FACTS.pop("embeds", False)
 CONTINUES = FACTS.pop("continues", True)
@@ -94,6 +97,9 @@ class Handler(BaseHTTPRequestHandler):
         found = next((t for name, t in FACTS.items() if name in self.prompt), "I do not know.")
         most = body.get("max_tokens") or body.get("max_output_tokens")
         self.words = [f"{word} " for word in found.split()][len(said.split()) :][:most]
+        room = CONTEXT - sum(len(text_of(message).split()) for message in messages or ())
+        self.finish_reason = "length" if len(self.words) > room else "stop"
+        self.words = self.words[:room]
         self.prompt_tokens = len(self.prompt.split()) + len(said.split())
         if said:
             self.prompt_tokens += TEMPLATE_TOKENS
@@ -105,6 +111,8 @@ class Handler(BaseHTTPRequestHandler):
             self.whole(error(400, "you must provide a chat template"), 400)
         elif NAMES and body["model"] not in NAMES:
             self.refuse(404, f"The model `{body['model']}` does not exist.")
+        elif room <= 0:
+            self.refuse(400, "request exceeds the available context size, try increasing it")
         elif HAS_FAILED.is_set():
             self.refuse(500, "EngineCore encountered an issue.")
         elif FAILS and self.prompt != "Hello":
@@ -119,11 +127,14 @@ class Handler(BaseHTTPRequestHandler):
             self.head("application/json")
             self.wfile.write(b'{"choices": [{"index": 0}')
         else:
-            try:
-                answer(self)
-            except ConnectionError:  # the client has left
-                if LOG:
-                    Path(*LOG).write_text("a client has left")
+            self.send(answer)
+
+    def send(self, answer):
+        try:
+            answer(self)
+        except ConnectionError:  # the client has left
+            if LOG:
+                Path(*LOG).write_text("a client has left")
 
     def act_on(self, prompt):
         if prompt == "die":
@@ -143,7 +154,8 @@ class Handler(BaseHTTPRequestHandler):
             text = "".join(self.slowly())
             message = {"role": "assistant", "content": text}
             said = {"message": message} if is_chat else {"text": text}
-            choices = [{"index": 0, "finish_reason": self.ending("stop", "abort"), **said}]
+            reason = self.ending(self.finish_reason, "abort")
+            choices = [{"index": 0, "finish_reason": reason, **said}]
             return self.whole({**about, "choices": choices, "usage": usage})
 
         def piece(text, finish_reason=None, **delta):
@@ -158,7 +170,7 @@ class Handler(BaseHTTPRequestHandler):
                 self.event(error(500, "EngineCore encountered an issue."))
                 break
         else:
-            piece("", self.ending("stop", "abort"))
+            piece("", self.ending(self.finish_reason, "abort"))
             if (self.body.get("stream_options") or {}).get("include_usage"):
                 self.event({**about, "choices": [], "usage": usage})
         self.wfile.write(b"data: [DONE]\n\n")

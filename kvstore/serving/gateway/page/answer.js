@@ -16,18 +16,26 @@ function render(element, text) {
 export class AnswerView {
   #content = "";
   #reasoning = "";
-  #isDue = false;
+  #note = "";
+  #frame = 0;
 
   constructor(article) {
     this.article = article;
-    article.innerHTML = "<details hidden><summary>Reasoning</summary><div></div></details><div></div>";
+    article.innerHTML =
+      "<details hidden><summary>Reasoning</summary><div></div></details><div></div><p class=note></p>";
   }
 
   add(delta) {
     this.#content += delta.content ?? "";
     this.#reasoning += delta.reasoning_content ?? delta.reasoning ?? "";
-    if (!this.#isDue) requestAnimationFrame(() => this.#draw());
-    this.#isDue = true;
+    this.#frame ||= requestAnimationFrame(() => this.#draw());
+  }
+
+  // Shows a line below the answer, such as what the page is waiting for. It draws at once, so that
+  // no text arrives later and pushes the line, or an error after it, out of view.
+  note(text) {
+    this.#note = text;
+    this.#draw();
   }
 
   // An engine without a parser for reasoning leaves it in the text, between <think> and </think>.
@@ -37,12 +45,16 @@ export class AnswerView {
   }
 
   #draw() {
-    this.#isDue = false;
+    cancelAnimationFrame(this.#frame);
+    this.#frame = 0;
+    const pane = document.getElementById("messages");
+    const isAtEnd = pane.scrollHeight - pane.scrollTop - pane.clientHeight < 2;
     const { text, reasoning } = this.parts();
-    const [details, body] = this.article.children;
+    const [details, body, note] = this.article.children;
     details.hidden = !reasoning;
     render(details.lastChild, reasoning);
     render(body, text);
-    this.article.scrollIntoView({ block: "end" });
+    note.textContent = this.#note;
+    if (isAtEnd) pane.scrollTop = pane.scrollHeight;
   }
 }
