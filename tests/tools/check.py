@@ -66,8 +66,11 @@ def only_known_failures(output: str) -> bool:
 NETWORKS: Final = Need("root and iproute2", network_namespaces.available)
 MACHINES: Final = Need("root, iproute2 and systemd", systemd_machines.available)
 GUESTS: Final = Need(disk.NEEDS, disk.available)
-LLAMA: Final = Need("llama-server of llama.cpp", lambda: bool(shutil.which("llama-server")))
 BROWSER: Final = Need("chromium", lambda: any(map(shutil.which, ("chromium", "chromium-browser"))))
+LLAMA: Final = Need(
+    "chromium, and llama-server of llama.cpp",
+    lambda: BROWSER.is_met() and bool(shutil.which("llama-server")),
+)
 S3_SERVERS: Final = Need(
     "seaweedfs, minio-server and garage from conda-forge",
     lambda: all(map(shutil.which, ("weed", "minio", "garage"))),

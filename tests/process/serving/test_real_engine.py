@@ -18,6 +18,7 @@ import pytest
 
 import kvstore
 from kvstore.serving.rollout import replicas_of
+from tests.support.chat_page import ChatPage
 from tests.support.cluster_processes import command
 from tests.support.model_services import services
 from tests.support.waiting import wait_for
@@ -184,6 +185,26 @@ LIBRARIES = [by_openai, by_anthropic, by_agents_sdk, by_langchain]
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_a_library_gets_its_answer_whole_and_streamed(service, library):
     assert list(library(service.url)) == [ANSWER] * 2
+
+
+def test_the_chat_page_at_and_beyond_the_end_of_the_context(service, browser, expect):
+    service.run("publish", "short", service.weights, "--promote")
+    replica = service.replica("short", "--ctx-size", "256", "--temp", "0")
+    with browser.new_page() as page:
+        chat = ChatPage(page, service.url, "short", timeout_s=TIMEOUT_S)
+        chat.ask("word " * 300)
+        expect(chat.last).to_contain_text("exceeds the available context size")
+        chat.ask(QUESTION)
+        expect(chat.last).to_contain_text(ANSWER)
+        expect(chat.last).not_to_contain_text("token limit")
+
+        page.get_by_role("button", name="New chat").click()
+        chat.ask("I like trains. " * 52 + "Write a long story about Tokyo.")
+        expect(chat.last).to_contain_text("token limit")
+        chat.ask(QUESTION)
+        expect(chat.last).to_contain_text("start a new chat")
+    replica.end()
+    wait_for(lambda: not replicas_of(service.db, "short"), "the model is no longer listed")
 
 
 def test_an_embedding_model_is_served(service, files):
