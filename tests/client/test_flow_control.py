@@ -149,7 +149,7 @@ async def test_an_update_whose_read_has_used_up_its_time_does_not_write_to_an_ov
         task.cancel()
     await asyncio.sleep(0.001)
     if is_overloaded:
-        client.control["a:1", False, "single"].permits.note_refusal(client.loop.time())
+        client.control["a:1", False, "single"].permits.note_refusal(client.loop.time(), took_s=0)
     await client.reply(2, [Absent()])
     assert len(client.sent) == (4 if is_written else 3)
     if is_written:

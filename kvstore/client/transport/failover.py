@@ -28,7 +28,8 @@ from kvstore.client.exchange import PATIENCE_S, Exchange, Flow, Pause, Reply, Se
 from kvstore.client.retry import RESPONSE_S
 from kvstore.client.transport.greeting import Greeting
 from kvstore.client.transport.probes import CHECK_INTERVAL_S, Probes
-from kvstore.wire.protocol import RouteQuery, Routes
+from kvstore.cluster.operations import Failed
+from kvstore.wire.protocol import Response, RouteQuery, Routes
 
 OVERDUE_S_MIN: Final = RESPONSE_S
 """When a request is overdue, unless the cluster is busy. Gossip suspects a frozen node by then."""
@@ -46,7 +47,7 @@ BUSY_S: Final = 0.05
 ANSWER_S_MAX: Final = 0.5
 """The longest wait for a witness. Its connection does not count as silent by then."""
 
-_QUESTION_ID_MIN: Final = 2**48
+QUESTION_ID_MIN: Final = 2**48
 """The ids of all other frames are lower."""
 
 
@@ -84,15 +85,20 @@ class Failover:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._question_ids = count(_QUESTION_ID_MIN)
+        self._question_ids = count(QUESTION_ID_MIN)
         self.witnesses: Callable[[str], list[str]] = lambda late: []
         """Returns the addresses at which to ask about a late node, the most promising first."""
         self.overdue_s = OVERDUE_S_MIN
         """When a request is overdue. It is longer from a busy witness until a quick answer."""
+        self._busy_until = -inf
+        """`overdue_s` says nothing about requests that are sent later."""
 
-    def note_answer(self, took_s: float) -> None:
+    def note_reply(self, reply: Reply, took_s: float) -> None:
         """Record the duration of a request. Call this only while `overdue_s` is raised."""
-        self.overdue_s = max(OVERDUE_S_MIN, 3 * took_s)
+        # A busy node refuses much sooner than it serves.
+        if isinstance(reply, Response) and Failed not in map(type, reply.results):
+            self.overdue_s = max(OVERDUE_S_MIN, 3 * took_s)
+            self._busy_until = self._now() + took_s
 
     def watch(self, late: Connection, witnesses: Callable[[], list[str]]) -> Flow[bool]:
         """Return True once a connection has to be given up, or False once nothing is unanswered.
@@ -102,7 +108,7 @@ class Failover:
         while requests := late.unanswered():
             left_s = min(map(self._overdue_at, requests)) - self._now()
             if left_s > 0:  # meanwhile, a quick answer of another node may lower `overdue_s`
-                yield Pause(min(max(left_s, 0.001), OVERDUE_S_MIN))
+                yield Pause(min(max(left_s, 0.001), STEP_S))
             elif (yield from self._examine(late, witnesses)):
                 return True
         return False
@@ -110,7 +116,8 @@ class Failover:
     def _overdue_at(self, request: Unanswered) -> float:
         # The patience grows with each attempt without an answer, and so does the trust in the node.
         least_s = OVERDUE_S_MIN * request.patience_s / PATIENCE_S
-        return request.asked_at + max(self.overdue_s, least_s)
+        busy_s = self.overdue_s if request.asked_at < self._busy_until else 0.0
+        return request.asked_at + max(busy_s, least_s)
 
     def _examine(self, late: Connection, witnesses: Callable[[], list[str]]) -> Flow[bool]:
         """Return True if the connection fails, or False if all overdue requests get answers."""
@@ -140,7 +147,8 @@ class Failover:
                     return True
                 if reply is not None and is_silence(reply):
                     paused_until = question_at + PAUSE_S
-                    probe_at = probe_at if questions else paused_until
+                    if not (questions or late.probes.is_unanswered):
+                        probe_at = paused_until
                 questions += 1
                 interval_s *= 2
             if now >= probe_at:
@@ -164,13 +172,9 @@ class Failover:
             send = Send(witnesses[questions % len(witnesses)], RouteQuery(next(self._question_ids)))
             (reply,) = yield Exchange([send], min(until, asked_at + ANSWER_S_MAX))
         if not witnesses or self._now() - asked_at > BUSY_S:
-            self.overdue_s = max(self.overdue_s, PAUSE_S)
+            self.overdue_s = max(self.overdue_s if asked_at < self._busy_until else 0.0, PAUSE_S)
+            self._busy_until = max(self._busy_until, self._now() + PAUSE_S)
         return reply
-
-
-def is_question(frame_id: int) -> bool:
-    """Return whether a frame is a question to a witness."""
-    return frame_id >= _QUESTION_ID_MIN
 
 
 def reports_failure(routes: Routes, late: Connection) -> bool:
