@@ -111,8 +111,20 @@ def test_a_healthy_node_may_lead_nothing(cluster, primaries, is_tunnel):
     routes = replace(cluster.routes(), primaries=primaries)
     node = routes.nodes[0]
     address = "tunnel:1" if is_tunnel else node.address
-    late = SimpleNamespace(address=address, greeting=SimpleNamespace(node=node.id))
-    assert not failover.reports_failure(routes, late)
+    late = SimpleNamespace(address=address, greeting=SimpleNamespace(node=node.id), answered_at=0)
+    assert not failover.reports_failure(routes, late, now=100)
+
+
+@pytest.mark.parametrize(
+    ("state", "quiet_s", "has_failed"),
+    [("suspect", 0.01, False), ("suspect", 1, True), ("dead", 0.01, True)],
+)
+def test_a_suspicion_does_not_count_while_the_node_answers(cluster, state, quiet_s, has_failed):
+    routes = cluster.routes()
+    node = replace(routes.nodes[0], state=state)
+    late = SimpleNamespace(address="a:1", greeting=SimpleNamespace(node=node.id), answered_at=0)
+    routes = replace(routes, nodes=[node, *routes.nodes[1:]])
+    assert failover.reports_failure(routes, late, now=quiet_s) == has_failed
 
 
 def test_a_call_leaves_a_connection_that_the_kernel_knows_to_be_broken(cluster, db, monkeypatch):

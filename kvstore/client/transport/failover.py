@@ -66,6 +66,8 @@ class Connection(Protocol):
     probes: Probes
     round_trip_allowance_s: float
     received_at: float
+    answered_at: float
+    """When the node has last answered a request, and not just a probe."""
 
     def unanswered(self) -> Collection[Unanswered]:
         """Return the requests that the rule applies to."""
@@ -143,7 +145,7 @@ class Failover:
                     return True
                 question_at = now + interval_s
                 reply = yield from self._ask(witnesses(), questions, question_at)
-                if type(reply) is Routes and reports_failure(reply, late):
+                if type(reply) is Routes and reports_failure(reply, late, now):
                     return True
                 if reply is not None and is_silence(reply):
                     paused_until = question_at + PAUSE_S
@@ -177,17 +179,21 @@ class Failover:
         return reply
 
 
-def reports_failure(routes: Routes, late: Connection) -> bool:
+def reports_failure(routes: Routes, late: Connection, now: float) -> bool:
     """Return whether a witness's routing table says that the node of a connection has failed.
 
     A node with a slow disk or link stays alive, but the others take over its slots (rule 38). So it
     has also failed if it leads no slot, while another node leads several. That holds only at its
     own address, because a tunnel or a load balancer also leads to healthy nodes that only forward.
+
+    Busy nodes often suspect each other, so a suspicion does not count while the node answers.
     """
+    is_answering = now - late.answered_at < OVERDUE_S_MIN
     counts = Counter(unpack(f">{len(routes.primaries) // 2}H", routes.primaries))
     led = [counts[index] for index in range(len(routes.nodes))]
     for each, slots in zip(routes.nodes, led, strict=True):
         if each.id == late.greeting.node:
             is_replaced = each.address == late.address and not slots and max(led) > 1
-            return each.state != "alive" or is_replaced
+            is_up = each.state == "alive" or (each.state == "suspect" and is_answering)
+            return is_replaced or not is_up
     return False
