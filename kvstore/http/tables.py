@@ -9,7 +9,7 @@ from kvstore.http.access import CALLER
 from kvstore.http.context import Call, Route, json_answer
 from kvstore.http.keys import open_record
 from kvstore.http.messages import Answer
-from kvstore.http.problems import failure
+from kvstore.http.problems import ProblemError, failure
 from kvstore.security.access import EVERYTHING, refusal
 
 
@@ -19,7 +19,9 @@ async def table(call: Call) -> Answer:
     The caller must be allowed to write the key, and learns only what the refusal of that write
     would say. So the definition is read with the node's own permissions.
     """
-    key = call.query.get("key", b"")
+    key = call.query.get("key")
+    if not key:
+        raise ProblemError("bad-parameter", "'key' is missing or empty.")
     if refused := refusal(CALLER.get(), Delete(key, None)):
         raise failure(refused)
     for name in call.context.node.possible_tables(key):

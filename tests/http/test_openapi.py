@@ -39,6 +39,7 @@ TARGETS = {
     "/v1/kv/{key}": "/v1/kv/{t}a",
     "/v1/kv/{key}/incr": "/v1/kv/{t}n/incr",
     "/v1/kv/{key}/touch": "/v1/kv/{t}a/touch?ttl=60",
+    "/v1/table": "/v1/table?key=a",
 }
 
 Trial = Callable[[Harness, "Operation"], Awaitable[Answer]]
@@ -213,6 +214,11 @@ def check(operation: Operation, answer: Answer) -> None:
     schema = documented["content"][media].get("schema", {}).get("$ref", "").rpartition("/")[2]
     if media in (JSON, "application/problem+json"):
         schema_of(schema).validate(answer.json)
+
+
+async def test_the_table_of_a_key_needs_the_key() -> None:
+    async with serving() as http:
+        assert (await http.ask("GET", "/v1/table")).status == 400
 
 
 def test_each_schema_has_one_name() -> None:

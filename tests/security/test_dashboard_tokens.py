@@ -109,6 +109,9 @@ def test_nothing_of_the_previous_token_stays(
     expect(button(page, "Sign in")).to_be_visible()
     assert_no_secret(page)
     assert page.evaluate("sessionStorage.length") == 0
+    page.go_back()
+    page.wait_for_function("() => !location.hash")
+    page.go_forward()
 
     shop = sign_in(page, cluster, "--read", "shop:")
     expect(page.locator("header")).to_contain_text(f"Token: {shop}")
@@ -129,10 +132,16 @@ def test_unsaved_text_can_be_copied_until_the_next_sign_in(
     page.once("dialog", lambda dialog: dialog.dismiss())
     button(page, "Sign out").click()
     expect(page.locator("#value textarea")).to_have_value("secret draft")
+    # Without a handler, Playwright would accept the browser's own question before a reload.
+    page.on("dialog", lambda asked: asked.accept() if asked.type == "confirm" else asked.dismiss())
     secure_cluster.run("tokens", "revoke", admin, "--url", cluster.url)
     expect(page.get_by_label("Your unsaved text")).to_have_value("secret draft")
-    sign_in(page, cluster, "--read", "shop:")
+    sign_in(page, cluster, "--read", "shop:", "--write", "shop:")
     assert_no_secret(page)
+    button(page, "New key").click()
+    page.locator("#value textarea").fill("draft")
+    button(page, "Sign out").click()
+    expect(button(page, "Sign in")).to_be_visible()
 
 
 def test_a_link_survives_a_mistyped_token(page: Page, cluster: LocalCluster) -> None:
@@ -151,6 +160,7 @@ def test_only_permitted_changes_are_offered(
     sign_in(page, cluster, "--read-all")
     open_key(page, "shop:1")
     expect(changing).to_have_count(0)
+    expect(button(page, "Show load")).to_be_hidden()
     with page.expect_download() as download:
         button(page, "Download").click()
     assert download.value.path().read_bytes() == b"tea"

@@ -40,24 +40,29 @@ export function isEditable({ text, isWhole, kind, contentType }) {
   return kind === "JSON" ? !BINARY.includes(partsOf(text)?.get("").type) : !/^application\/pdf/i.test(contentType);
 }
 
-// Says how a new text would damage the value; undefined if it would not. A binary part may move.
+// Says how a new text would damage the value; undefined if it would not. A binary part may be moved
+// or removed, but each one that remains must be unchanged.
 export function damageBy({ text, kind, contentType }, edited) {
   const charset = /charset="?(?!"|utf-?8)([\w-]+)/i.exec(contentType)?.[1];
   if (kind === "bytes" && charset && /[^\0-\x7f]/.test(edited) && edited !== text) return `This value has the encoding ${charset}, in which this page can write only ASCII.`;
   const after = kind === "JSON" && partsOf(edited);
   if (!after) return undefined;
-  const binary = (parts) => [...parts ?? []].filter(([, { type }]) => BINARY.includes(type));
-  const kept = new Set(binary(after).map(([, { content }]) => textOf(content)));
-  const [path, lost] = binary(partsOf(text)).find(([, { content }]) => !kept.has(textOf(content))) ?? [];
-  return lost && `This changes ${nameOf(path)}, ${lost.type}, which could become unreadable.`;
+  const before = (...types) => [...partsOf(text)?.values() ?? []].filter(({ type }) => types.includes(type)).map(({ content }) => content);
+  const intact = new Set(before(...BINARY, TAGS.$bytes).map(textOf));
+  const data = new Set(before(BINARY[0]).map((array) => array.data.$bytes)); // finds an array whose fields were renamed
+  const [path, part] = [...after].find(([, { type, content }]) => (BINARY.includes(type) || data.has(content?.$bytes)) && !intact.has(textOf(content))) ?? [];
+  return part && `This changes ${nameOf(path)}, ${part.type}, which could become unreadable.`;
 }
 
 // Says which part of the value a new text would give another type; undefined if none. Programs
 // expect null beside any type, and an integer in place of any number.
 export function typeChangeBy({ text, kind }, edited) {
   const after = kind === "JSON" && partsOf(edited);
-  for (const [path, { type: from }] of (after && partsOf(text)) || []) {
-    const to = after.get(path)?.type ?? from;
+  let resized = null; // how the paths begin in a list whose items may have moved
+  for (const [path, { type: from, content }] of (after && partsOf(text)) || []) {
+    if (!after.has(path) || (resized && path.startsWith(resized))) continue;
+    const { type: to, content: now } = after.get(path);
+    if (from === "a list" && now?.length !== content.length) resized = `${path}[`;
     const isExpected = from === to || [from, to].includes("null") || (from === TAGS.$float && to === "an integer");
     if (!isExpected) return `This changes ${nameOf(path)} from ${from} to ${to}, which programs may fail to read.`;
   }

@@ -3,7 +3,7 @@
 // on a telephone. A step remembers how far the list was read and scrolled.
 
 import { showPath } from "./levels.js";
-import { belongsTo, buttonNear, buttonOf, expectList, listedEntry, markOpen, narrow, pagesShown, refreshList, showKey, showList } from "./list.js";
+import { belongsTo, buttonNear, buttonOf, expectList, markOpen, narrow, pagesShown, refreshList, showKey, showList } from "./list.js";
 import { mayDiscard, panel } from "./panel.js";
 import { caller, mayWriteAny } from "./session.js";
 import { $ } from "./text.js";
@@ -20,7 +20,7 @@ let locate = null;
 // What the views of a value report; see value.js.
 const on = {
   changed: showKey,
-  located: (key, slot) => locate(slot && { key, slot: slot.slot, members: slot.members.length ? slot.members : [slot.primary].filter(Boolean) }),
+  located: (key, slot) => locate(slot && { key, slot: slot.slot, members: slot.members.length ? slot.members : slot.owners, isPlan: !slot.members.length }),
   created(key) {
     if (!belongsTo(place, key)) enterGroup(key.slice(0, key.lastIndexOf(place.separator) + 1));
     setOpenKey(key);
@@ -52,9 +52,9 @@ export function startBrowser(showSlot) {
 }
 
 // Brings the list and the open value up to date, after a report of the cluster.
-export function refreshBrowser(state) {
-  refreshList(state);
-  panel.firstChild?.refresh?.(listedEntry(openKey));
+export function refreshBrowser() {
+  panel.firstChild?.refreshSlot?.();
+  if (refreshList()) panel.firstChild?.checkVersion?.();
 }
 
 // Writes where the user is into the present step of the history, or into a new one.

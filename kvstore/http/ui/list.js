@@ -20,7 +20,6 @@ const panelRow = element("li", { "data-key": "value" });
 let listing = null;
 let openKey = null;
 let panelKey = null; // the key below which the panel stands. A deleted key still gives it its place
-let clusterState = ""; // changes when the list may have changed
 
 // Lists the first pages of a place: `prefix`, `separator` and `isSearch`. Until they arrive, the old rows stay.
 export function showList(place, pages = 1) {
@@ -30,7 +29,7 @@ export function showList(place, pages = 1) {
 
 export const pagesShown = () => listing.pages;
 
-export const listedEntry = (key) => listing?.entries.find((entry) => isKey(entry, key));
+const listedEntry = (key) => listing.entries.find((entry) => isKey(entry, key));
 
 // Marks the rows as outdated while the user types another prefix.
 export function expectList() {
@@ -38,16 +37,11 @@ export function expectList() {
   draw();
 }
 
-// Reads the shown pages again if they lack keys, or if any key may have changed. Reading counts as
-// load, so the list of a cluster without writes is not read again.
-export function refreshList({ keys, level, complete, history }) {
-  const lastWrites = Object.values(history).map((samples) => samples.findLast(([, , writes]) => writes)?.[0]);
-  clusterState = `${keys} ${level} ${lastWrites}`;
-  if (!listing) return;
-  if (complete) listing.readIn = null; // the node was out of reach
-  const hasFailed = listing.isIncomplete || (listing.error && !listing.error.isOfMore);
-  const isOutdated = listing.pages > 0 && listing.readIn !== clusterState;
-  if ((hasFailed || isOutdated) && !listing.reading && Date.now() >= listing.pausesUntil) readPages(listing, null, listing.pages || 1);
+// Reads the shown pages again if the pause after the last read is over, and returns whether it was.
+export function refreshList() {
+  const isDue = listing && !listing.reading && Date.now() >= listing.pausesUntil;
+  if (isDue) readPages(listing, null, listing.pages || 1);
+  return isDue;
 }
 
 // Returns up to `count` pages from a cursor on, as one page.
@@ -69,14 +63,14 @@ async function fetchPages(own, cursor, count) {
 async function readPages(own, cursor, count) {
   const begun = Date.now();
   const changes = new Map(); // those of the user while the page is on its way, which may lack them
-  Object.assign(own, { reading: changes, readIn: cursor ? own.readIn : clusterState });
+  own.reading = changes;
   draw();
   const { page, error } = await fetchPages(own, cursor, count).then((page) => ({ page }), (error) => ({ error }));
   if (own !== listing || own.reading !== changes) return [];
   if (page) addPage(page, Boolean(cursor));
   else if (!own.pages) own.entries = [];
   else if (!cursor) own.entries = own.entries.map(nameOnly);
-  own.error = error && { text: error.message, isOfMore: Boolean(cursor) };
+  own.error = error;
   own.reading = null;
   const pauseMs = error || own.isIncomplete ? 0 : PAUSE_PER_READ * (Date.now() - begun);
   own.pausesUntil = Date.now() + Math.min(Math.max(pauseMs, PAUSE_MS_MIN), PAUSE_MS_MAX);
@@ -99,7 +93,6 @@ function addPage(page, isMore) {
 
 $("more").addEventListener("click", async () => {
   if (!listing.cursor) return;
-  if (listing.reading) listing.readIn = null; // that read is given up
   const [first] = await readPages(listing, listing.cursor, 1);
   const row = first && rowOf(idOf(first));
   row?.scrollIntoView({ block: narrow.matches ? "start" : "nearest" });
@@ -165,7 +158,7 @@ function placePanel(isInList) {
 function note() {
   const { place, entries, pages, cursor, error, isIncomplete } = listing;
   const line = (kind, text) => element("li", { class: `note ${kind}` }, withCode(text));
-  if (error) return line("problem", error.text);
+  if (error) return line("problem", error.message);
   if (isIncomplete) return line("warning", "Keys whose copies are on dead nodes are not listed.");
   if (entries.length || cursor) return null;
   if (!pages) return line("quiet", "Reading the first keys …");

@@ -37,7 +37,7 @@ function take(update) {
   }
   Object.assign(state, update, groupByMachine(update), { isOld: false });
   if (!state.nodes.some((node) => node.name === state.chosen)) state.chosen = null; // it has left
-  refreshBrowser(state);
+  refreshBrowser();
   const drawn = Promise.all([draw(), showServices()]);
   // The page would jump if it was seen while it fills. But during an outage the keys may take long.
   loading ??= Promise.allSettled([drawn, startBrowser(locate)]).then(reveal);

@@ -54,9 +54,11 @@ export function unsavedText() {
 // Whether the panel shows a key, and the user has not begun to change it.
 export const isOnlyReading = (key) => panel.firstChild?.key === key && !fieldsOf(panel).length && !panel.querySelector(".busy");
 
-addEventListener("beforeunload", (event) => {
+export function askBeforeUnload(event) {
   if (unconfirmed.size || hasInput(panel)) event.preventDefault();
-});
+}
+
+addEventListener("beforeunload", askBeforeUnload);
 
 // A busy view takes no input. Its buttons are not disabled, because they would lose the focus.
 function setBusy(view, isBusy) {

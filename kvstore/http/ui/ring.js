@@ -70,7 +70,7 @@ function showNote() {
   const part = partsOf(cluster).find((one) => one.name === (pointed ?? cluster.chosen));
   const { located, slot_count: slots, replicas } = cluster;
   let note = `${plural(slots, "slot")}, ${plural(replicas, "copy", "copies")}${slots === 1 ? "" : " each"}. Choose a node to see its slots.`;
-  if (located) note = [...keyName(located.key), ` is in slot ${located.slot}: ${located.members.join(", ")}`];
+  if (located) note = [...keyName(located.key), ` is in slot ${located.slot}${located.isPlan ? ", assigned to" : ":"} ${located.members.join(", ")}`];
   if (part) note = describe(part);
   show($("ring-note"), note);
 }

@@ -4,15 +4,16 @@
 // no part of it, and no late answer, can keep data of the previous token.
 
 import { token } from "./api.js";
-import { mayDiscard, unsavedText } from "./panel.js";
+import { askBeforeUnload, mayDiscard, unsavedText } from "./panel.js";
 import { $, plain, sortKey } from "./text.js";
 
 const ENDED = "kvstore-session-ended"; // a message from the previous page, which is shown once
 
-export let caller = null; // `name`, and the prefixes that it may `write`, in base64
+export let caller = null; // `name`, `admin`, and the prefixes that it may `write`, in base64
 
 export function showCaller(reported) {
   caller = reported;
+  $("sample").hidden = !caller.admin;
   const text = caller.name && `Token: ${caller.name}`;
   if ($("caller").textContent !== text) $("caller").textContent = text;
 }
@@ -27,10 +28,13 @@ export const mayWriteAny = () => writable().length > 0;
 function restartWith(text) {
   token.setForNextPage(text);
   if (caller) history.replaceState(null, "", location.pathname); // the address has names of keys
-  addEventListener("beforeunload", (event) => event.stopImmediatePropagation(), { capture: true });
+  removeEventListener("beforeunload", askBeforeUnload);
   document.body.hidden = true; // the node may not answer
   location.reload();
 }
+
+// Removes the names of keys from a step of the history that a token has made. A link has no `caller`.
+const clearStep = () => history.state?.caller && history.replaceState(null, "", location.pathname);
 
 // Shows the form for a token, because the node has refused the page with this error.
 export function askForToken(error) {
@@ -38,6 +42,8 @@ export function askForToken(error) {
     sessionStorage.setItem(ENDED, JSON.stringify({ why: plain(error.message), unsaved: unsavedText() }));
     restartWith("");
   } else {
+    clearStep();
+    addEventListener("popstate", clearStep);
     $("sign-in").hidden = false;
     $("token").focus();
   }

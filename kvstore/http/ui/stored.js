@@ -21,6 +21,9 @@ function kindOf(response, body) {
 // Returns the slot of a key with its present nodes; undefined if the node does not answer.
 export const slotOf = (key) => askJson(`v1/cluster/slots?${new URLSearchParams({ key })}`).then(({ slots }) => slots[0], () => undefined);
 
+// Returns the present version of a key; null if the key does not exist, undefined if that is not known.
+export const versionOf = (key) => ask(keyPath(key), { method: "HEAD" }).then(({ headers }) => headers.get("ETag"), ({ status }) => (status === 404 ? null : undefined));
+
 // Returns why this page cannot change a key, and what can; "" if no reason is known. The node checks
 // each write anyway.
 export async function whyReadOnly(key) {

@@ -2,14 +2,15 @@
 //
 // They tell the rest of the page what happens through `on`: `changed(key, about)` with the key's entry
 // for the list, or null if it is gone; `located(key, slot)`; `created(key)`; `deleted(key)`;
-// `restored(view)`; and `closed()`. The view of a stored key has `refresh(about)`, for each report of the cluster.
+// `restored(view)`; and `closed()`. The view of a key may have `refreshSlot()` and `checkVersion()`,
+// which keep it up to date.
 
 import { entryOf } from "./api.js";
 import { damageBy, isEditable, typeChangeBy } from "./changes.js";
-import { forEditing, hex, HEX_BYTES_MAX, isJson, looksLikeJson, pretty, restored } from "./editing.js";
+import { CR, forEditing, hasMixedEnds, hex, HEX_BYTES_MAX, isJson, looksLikeJson, pretty, restored } from "./editing.js";
 import { countdown, expiryFields } from "./expiry.js";
 import { isOnlyReading, isShown, mayDiscard, newView, runChange, showError, showMessages, showView } from "./panel.js";
-import { download, expire, OBJECT_BYTES_MAX, read, remove, slotOf, store, whyReadOnly } from "./stored.js";
+import { download, expire, OBJECT_BYTES_MAX, read, remove, slotOf, store, versionOf, whyReadOnly } from "./stored.js";
 import { bytes, element, keyName, keyText, press, show, withCode } from "./text.js";
 
 const ARRAY = "NumPy array";
@@ -30,7 +31,12 @@ async function load(view, key, on, note = "") {
   if (value?.about) on.changed(key, value.about);
   on.located(key, value?.slot);
   if (note) showMessages(next, [note]);
-  if (error) next.alert.append(...withCode(error.message));
+  if (!error) return;
+  next.alert.append(...withCode(error.message));
+  next.checkVersion = async () => {
+    const version = await versionOf(key);
+    if (version || (version === null && error.status !== 404)) load(next, key, on);
+  };
 }
 
 const heading = (key) => element("h3", {}, keyName(key));
@@ -44,16 +50,22 @@ function viewOf(value, on) {
   const { key, slot, about, readOnly } = value;
   const content = element("div");
   const open = { value, on, content, expiry: expiryFields() };
-  const inContent = (text, action, kind) => press(text, () => mayDiscard(content) && action(), kind);
+  const inContent = (text, action, kind) => press(text, () => {
+    if (!mayDiscard(content)) return;
+    open.view.alert.replaceChildren();
+    action();
+  }, kind);
   const forms = formsOf(value);
   const leader = element("span", { class: "leader" }, leaderOf(slot));
   const outdated = element("p", { class: "warning", hidden: true }, "This key has changed since you opened it. ",
     press("Show the new value", () => mayDiscard() && openValue(key, on), "quiet"));
+  const gone = element("p", { class: "warning", hidden: true }, "This key was deleted or has expired since you opened it.");
   open.view = newView(key, [
     heading(key),
     element("dl", {}, fact("Type", about?.type ?? value.contentType), fact("Size", bytes(about?.size ?? value.size)), fact("Expires", expiryOf(open)),
       fact("Version", value.version), slot && fact("Slot", slot.slot, leader), (about?.arrays ?? []).flatMap((line) => fact("Array", line))),
     outdated,
+    gone,
     element("p", { class: "quiet read-only" }, withCode(readOnly)),
     actions(
       !readOnly && isEditable(value) && inContent("Edit", () => edit(open)),
@@ -61,8 +73,13 @@ function viewOf(value, on) {
       ...(readOnly ? [] : [...upload(open, "Replace with a file"), inContent("Delete", () => askToDelete(open), "danger")]),
       forms.length > 1 && element("span", { class: "forms" }, forms.map((form) => inContent(form.name, () => showForm(open, form), "quiet")))),
   ], content);
-  open.view.refresh = async (listed) => {
-    if (listed?.version && `"${listed.version}"` !== value.version) outdated.hidden = false;
+  open.view.checkVersion = async () => {
+    const version = await versionOf(key);
+    if (version === undefined || open.view.matches(".busy")) return; // the change may be the user's own
+    outdated.hidden = [value.version, null].includes(version);
+    gone.hidden = version !== null;
+  };
+  open.view.refreshSlot = async () => {
     const present = await slotOf(key);
     show(leader, leaderOf(present));
     if (isShown(open.view)) on.located(key, present);
@@ -144,7 +161,12 @@ function edit(open) {
     change(open, "Saving …", "Saved.", () => store(value, text, expiry.seconds()));
   };
   const text = value.kind === "JSON" ? pretty(value.text) : value.text;
-  showEditor(open, { text, label: `Value of ${keyText(value.key)}`, save, cancel: () => openValue(value.key, on) }).focus();
+  if (hasMixedEnds(text) && text.includes(CR)) {
+    showError(open.view, `This page cannot edit a text that has both mixed line ends and the character ${CR}. Replace it with a file.`);
+    return;
+  }
+  const options = hasMixedEnds(text) && element("span", { class: "quiet" }, `This text has mixed line ends. ${CR} is a carriage return.`);
+  showEditor(open, { text, label: `Value of ${keyText(value.key)}`, options, save, cancel: () => openValue(value.key, on) }).focus();
 }
 
 // Opens an editor for a key that does not exist yet.

@@ -222,11 +222,13 @@ class StatusBoard:
     def slot_status(self, slot: int) -> SlotStatus:
         """Return a slot's primary, its replica nodes, and the state of this node's replica.
 
-        If this node has no replica of the slot, the lists of nodes are empty.
+        If this node has no replica of the slot, ``members`` and ``learners`` are empty.
         """
         name_of = self._neighbours.name_of
         leader = self._table.leader_of(slot)
         primary = name_of(leader) if leader is not None else None
+        wanted = self._table.moves.wanted
+        owners = [name_of(n) for n in wanted[slot]] if wanted else []
         mine = self._table.slots[slot]
         if mine is None:
             return SlotStatus(
@@ -238,6 +240,7 @@ class StatusBoard:
                 ballot="",
                 sequence=0,
                 committed=None,
+                owners=owners,
             )
         role = "replica"
         committed = None
@@ -256,6 +259,7 @@ class StatusBoard:
             ballot=ballot,
             sequence=mine.sequence,
             committed=committed,
+            owners=owners,
         )
 
     def not_ready_reason(self) -> str:

@@ -49,6 +49,8 @@ class SlotStatus(msgspec.Struct, frozen=True):
     """A slot's primary and the nodes that replicate it, as reported by one node.
 
     ``role``, ``ballot``, ``sequence`` and ``committed`` describe the reporting node's own replica.
+    ``owners`` are the nodes that the slot is assigned to. They differ from ``members`` while the
+    slot moves, and a node without a replica knows only them.
     """
 
     slot: int
@@ -59,6 +61,7 @@ class SlotStatus(msgspec.Struct, frozen=True):
     ballot: str
     sequence: int
     committed: int | None
+    owners: list[str] = []
 
 
 FULL: Final = "full"

@@ -399,6 +399,8 @@ class Attempt:
             ReplicaFailed: ``status`` shows that the replica or its inference engine is at fault.
         """
         text = body[:2_000].decode(errors="replace")
+        with suppress(ValueError, LookupError, TypeError, RecursionError):
+            text = str(msgspec.json.decode(body)["error"]["message"])[:2_000]
         if not self.revision and status in _REPLICA_ERRORS:
             why, kind = _REPLICA_ERRORS[status]
             raise ReplicaFailed(why, kind, detail=text)

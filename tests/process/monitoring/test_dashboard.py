@@ -999,6 +999,41 @@ def test_binary_parts_of_a_record_cannot_be_edited(page: Page, db: kvstore.Clien
     assert db.get("parts") == record | {"title": "new"}
 
 
+def test_one_of_two_equal_arrays_can_be_removed_but_not_changed(
+    page: Page, db: kvstore.Client
+) -> None:
+    db.put("twins", {"m": ARRAY, "v": ARRAY})
+    open_key(page, "twins")
+    button(page, "Edit").click()
+    area = page.locator("#value textarea")
+    text = area.input_value()
+    area.fill(text.replace("<f4", "<f8", 1))
+    button(page, "Save").click()
+    expect(page.locator("#value [role=alert]")).to_contain_text("changes m, a NumPy array")
+    area.fill(json.dumps({"v": json.loads(text)["v"]}))
+    button(page, "Save").click()
+    expect(page.locator("#value")).to_contain_text("Saved.")
+    assert db.get("twins") == {"v": ARRAY}
+
+
+def test_an_item_is_removed_from_a_list_without_a_question(page: Page, db: kvstore.Client) -> None:
+    db.put("items", ["a", 1, {"b": 2}])
+    open_key(page, "items")
+    change(page, '"a",', "")
+    assert db.get("items") == [1, {"b": 2}]
+
+
+def test_the_error_of_an_edit_is_discarded_with_it(page: Page, db: kvstore.Client) -> None:
+    db.put("discarded", {"a": 1})
+    open_key(page, "discarded")
+    button(page, "Edit").click()
+    save(page, "}", "")
+    expect(page.locator("#value [role=alert]")).to_contain_text("This is not JSON")
+    answer_next(page, agree=True)
+    button(page, "JSON").click()
+    expect(page.locator("#value [role=alert]")).to_be_empty()
+
+
 def test_an_edit_that_changes_a_type_asks_first(page: Page, db: kvstore.Client) -> None:
     for n, (value, old, new, question) in enumerate(
         [
@@ -1066,25 +1101,17 @@ def test_a_file_of_another_type_replaces_a_key_only_after_a_question(
 
 
 def test_each_line_keeps_its_own_end(page: Page, db: kvstore.Client) -> None:
-    many = "".join(f"{n}{end}" for n in range(1_500) for end in ("\n", "\r\n"))
-    for n, (old, new) in enumerate(
-        [
-            ("1\r\nb\nc\rd\n2\r\n", "3\r\nb\nc\rd\n4\r\n"),
-            ("a\r\nb\nc\r\nd", "A\r\nnew\r\nb\nc\r\nD"),
-            ("x\r\nx\nx\rend\n", "y\r\nx\nx\rEnd\n"),
-            ("gone\na\r\n\n\r\nb\n", "a\r\n\n\r\nB\n"),
-            ("a\rb\nc", "a\r\r\nc"),  # CR and LF alone would make one line of two
-            (f"a\r{many}b", f"A\r{many}B"),
-        ]
-    ):
-        db.put(f"ends:{n}", old)
-        open_key(page, f"ends:{n}")
-        button(page, "Edit").click()
-        area = page.locator("#value textarea")
-        area.evaluate("(area, text) => { area.value = text; }", new)  # `fill` takes long
-        button(page, "Save").click()
-        expect(page.locator("#value")).to_contain_text("Saved.")
-        assert db.get(f"ends:{n}") == new
+    db.put_many({"ends:mixed": "gone\nx\r\nx\nx\rend\n", "ends:ambiguous": "␍\r\n\n"})
+    open_key(page, "ends:mixed")
+    button(page, "Edit").click()
+    expect(page.locator("#value textarea")).to_have_value("gone\nx␍\nx\nx␍end\n")
+    expect(page.locator("#value")).to_contain_text("␍ is a carriage return")
+    save(page, "gone\nx", "y")
+    expect(page.locator("#value")).to_contain_text("Saved.")
+    assert db.get("ends:mixed") == "y\r\nx\nx\rend\n"
+    open_key(page, "ends:ambiguous")
+    button(page, "Edit").click()
+    expect(page.locator("#value [role=alert]")).to_contain_text("Replace it with a file")
 
 
 def test_a_record_of_a_table_names_the_commands_that_change_it(
@@ -1137,6 +1164,42 @@ def test_all_pages_of_the_list_follow_a_change(page: Page, db: kvstore.Client) -
     expect(previews).to_have_text(["new" if n in (0, 55) else "old" for n in range(60)])
     button(page, "Show the new value").click()
     expect(page.locator("#value pre")).to_have_text("new")
+
+
+def test_an_open_key_is_watched_even_if_it_is_not_listed(page: Page, db: kvstore.Client) -> None:
+    db.put("watched", "old")
+    open_key(page, "watched")
+    search(page, "elsewhere")
+    db.put("watched", "new")
+    expect(button(page, "Show the new value")).to_be_visible()
+    db.delete("watched")
+    expect(page.get_by_text("This key was deleted")).to_be_visible()
+    expect(button(page, "Show the new value")).to_be_hidden()
+
+
+def test_a_key_that_could_not_be_read_appears_later(page: Page, db: kvstore.Client) -> None:
+    db.put("outage", "back")
+    page.route("**/v1/kv/outage", lambda route: route.abort())
+    open_key(page, "outage")
+    expect(page.locator("#value [role=alert]")).to_contain_text("cannot be reached")
+    page.unroute("**/v1/kv/outage")
+    expect(page.locator("#value pre")).to_have_text("back")
+
+
+def test_a_node_without_a_copy_names_all_nodes_of_a_key(
+    window: BrowserContext, tmp_path: Path
+) -> None:
+    with up(tmp_path / "var", "--nodes", "4", slot_count=16) as local:
+        local.wait_for("Try these")
+        with new_tab(window, local) as page:
+            slots = f"{local.page}v1/cluster/slots?key="
+            keys = (f"far:{n}" for n in range(200))
+            key = next(
+                k for k in keys if page.request.get(slots + k).json()["slots"][0]["role"] == "none"
+            )
+            put(local, key, 1)
+            open_key(page, key)
+            expect(page.locator("#ring-note")).to_have_text(re.compile("to n[234], n., n.$"))
 
 
 def test_an_open_key_shows_its_present_nodes(window: BrowserContext, tmp_path: Path) -> None:

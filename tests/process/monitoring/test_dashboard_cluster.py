@@ -138,6 +138,23 @@ def test_forwarded_operations_count_only_at_the_node_that_was_asked(page: Page, 
     assert all(one["reads_total"] for one in figures), "the metrics count the work of each node"
 
 
+@pytest.mark.parametrize("order", [1, -1], ids=["get first", "put first"])
+def test_each_operation_of_a_mixed_batch_counts_as_what_it_is(local: Up, order: int) -> None:
+    operations = [{"op": "get", "key": "mixed"}] * 10 + [{"op": "put", "key": "mixed", "value": 1}]
+    body = json.dumps({"operations": operations[::order]}).encode()
+    batch = urllib.request.Request(f"{local.page}v1/batch", body)
+    batch.add_header("Content-Type", "application/json")
+
+    def sample_of_the_load() -> list[float] | None:
+        urllib.request.urlopen(batch, timeout=WAIT_S).close()
+        samples = first_update(local)["history"]["n1"]
+        return samples[-1] if samples and samples[-1][0] > begun_s + 7 else None
+
+    begun_s = time.time()
+    _, reads, writes, *_ = wait_for(sample_of_the_load, "a sample of the load")
+    assert reads > 5 * writes > 0
+
+
 def test_a_steady_rate_is_drawn_as_steady(page: Page, local: Up) -> None:
     """The nodes take their samples at different times, and a little less often than each 5 s."""
     update = first_update(local)

@@ -10,6 +10,7 @@ from tests.support import secure_cluster
 from tests.support.chat_page import ChatPage
 from tests.support.local_clusters import new_cluster, stop
 from tests.support.model_services import publish, services
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -26,7 +27,7 @@ def run(url, tmp_path_factory):
     with kvstore.connect(url) as db:
         facts = {"Tokyo": SAID, "Paris": "France", "story": "word " * 100, "nothing": ""}
         publish(Registry(db), "writer", **facts, muse="<think> Hm.", data="data:", context=50)
-        for model in ("endless", "mortal", "absent"):
+        for model in ("endless", "mortal", "absent", "late"):
             publish(Registry(db), model, **ENDLESS)
     with services(url, tmp_path_factory.mktemp("chat")) as running:
         running.replica("writer")
@@ -132,6 +133,28 @@ def test_without_a_replica_the_page_says_what_it_waits_for(run, gateway, page, e
     expect(chat.last).to_contain_text("Try again, or check `kvstore models replicas`")
 
 
+def test_the_menu_follows_the_models_and_keeps_the_choice(run, gateway, page, expect):
+    chat = ChatPage(page, gateway.url, "writer")
+    late = page.get_by_role("option", name="late")
+
+    def is_offered_after(action):
+        action()
+        return late.count() == 1
+
+    replica = run.replica("late")
+    wait_for(lambda: is_offered_after(lambda: chat.ask("Paris")), "the model is offered")
+    replica.kill()
+    menu = page.get_by_label("Model")
+    wait_for(lambda: not is_offered_after(lambda: (menu.blur(), menu.focus())), "it is gone")
+    expect(menu).to_have_value("writer")
+
+
+def test_an_error_of_the_engine_is_shown_as_a_sentence(run, page, expect):
+    chat = ChatPage(page, run.gateway().url, "writer")
+    chat.ask("break")
+    expect(chat.last).to_contain_text("(EngineCore encountered an issue.)")
+
+
 @pytest.fixture(scope="module")
 def secure(tmp_path_factory):
     """The address of a gateway that needs keys, and the keys. Eve's may not use the model."""
@@ -174,8 +197,11 @@ def test_a_key_that_may_not_use_the_model_can_be_corrected(secure, page, expect)
     url, keys = secure
     chat = ChatPage(page, url)
     expect(chat.last).to_contain_text("Enter your API key")
+    chat.type("A long question")
+    expect(page.locator("article.user ~ .error")).to_contain_text("Enter your API key")
     chat.enter_key(keys["ada"])
     expect(page.get_by_label("Model")).to_have_value("private")
+    expect(page.get_by_label("Message")).to_have_value("A long question")
     for wrong in ("wrong.key", "ключ"):
         chat.enter_key(wrong)
         expect(chat.last).to_contain_text("This key is not valid")

@@ -31,7 +31,7 @@ async function request(path, options) {
   if (response.ok) return response;
   if (response.status === 401) {
     find("key-field").hidden = false;
-    throw new Error(apiKey ? INVALID_KEY : "Enter your API key above.");
+    throw Object.assign(new Error(apiKey ? INVALID_KEY : "Enter your API key above."), { status: 401 });
   }
   const body = await response.json().catch(() => null);
   const message = body?.error?.message ?? `${response.status} ${response.statusText}`;
@@ -62,14 +62,17 @@ async function* events(response) {
   }
 }
 
+// Updates the menu of models, and returns those that are served. The chosen one stays in any case.
 async function servedModels(signal) {
   const { data } = await (await request("models", { signal })).json();
-  return data.map(({ id }) => id);
+  const names = data.map(({ id }) => id);
+  for (const option of [...model.options]) if (!option.selected && !names.includes(option.value)) option.remove();
+  for (const name of names) if (![...model.options].some(({ value }) => value === name)) model.add(new Option(name));
+  return names;
 }
 
 async function offerModels(signal) {
   const names = await servedModels(signal);
-  model.replaceChildren(...names.map((name) => new Option(name)));
   if (!names.length) throw new Error(apiKey ? NO_MODEL_FOR_KEY : NO_MODEL);
 }
 
@@ -116,6 +119,7 @@ async function answer(question, signal) {
   } catch (error) {
     if (signal.aborted) view.note("You stopped the answer.");
     else showFailure(error, view);
+    if (error.status === 401) text.value ||= question.content; // entering a key clears the pane
   }
   const content = view.parts().text;
   if (content.trim()) chat.push(question, { role: "assistant", content });
@@ -165,6 +169,8 @@ function newChat() {
 }
 
 find("new").addEventListener("click", newChat);
+
+model.addEventListener("focus", () => servedModels(listing.signal).catch(() => {})); // a question shows the error
 
 // Nothing that belongs to the previous key stays: its conversation, its models or its requests.
 function useKey() {
