@@ -110,7 +110,7 @@ class Part:
 
 _PUTS: Final = Case("puts", tasks=384)
 _PUTS_ON_THREE: Final = replace(_PUTS, nodes=3)
-_FLEET: Final = Case("puts", tasks=500, clients=500, nodes=3, seconds=12)
+_FLEET: Final = Case("puts", tasks=500, clients=500, nodes=3, seconds=30)
 _BATCHES: Final = Case("batches", tasks=32, keys_per_call=20)
 _BATCHES_ON_THREE: Final = replace(_BATCHES, nodes=3)
 _HTTP: Final = Case("HTTP puts", tasks=64)
