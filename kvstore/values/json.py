@@ -149,7 +149,9 @@ def _read_bytes(content: Any) -> bytes:
 def _read_datetime(content: Any) -> datetime:
     when = datetime.fromisoformat(content)
     if when.tzinfo is None:
-        raise BadRequest(f"the time {content!r:.80} has no time zone: add Z for UTC, or an offset")
+        raise BadRequest(
+            f"the $datetime {content!r:.80} has no time zone: add Z for UTC, or an offset"
+        )
     return when.astimezone(UTC)
 
 

@@ -50,6 +50,7 @@ def test_only_successes_that_end_in_the_second_half_count():
         "load": "puts: 2x",
         "successes a second": "1",
         "% of closed loop": "25",
+        "failed, %": "40.0",
         "unknown, %": "20.0",
         "median latency, s": "0.7",
         "later failures": "1",
@@ -128,7 +129,7 @@ def test_only_complete_tables_are_renewed(checkout):
     assert "Measured. One run." not in page.read_text()
 
 
-def test_a_whole_run_renews_the_plot_and_both_tables_of_the_manual(checkout, monkeypatch):
+def test_a_whole_run_renews_the_plot_and_the_tables_of_the_manual(checkout, monkeypatch):
     monkeypatch.setattr(
         "tests.bench.overload.report.draw", lambda _, file: file.write_text("a plot")
     )
@@ -136,7 +137,7 @@ def test_a_whole_run_renews_the_plot_and_both_tables_of_the_manual(checkout, mon
     runs = [mixture_run(failed_percent) for failed_percent in (0, 30, 10)]
     publish_all(page, {case.name: runs for part in PARTS.values() for case in part.cases})
     assert page.with_name("overload.svg").read_text() == "a plot"
-    assert page.read_text().count("Measured. Median and range of 3 runs.") == 3
+    assert page.read_text().count("Measured. Median and range of 3 runs.") == 4
     assert "| HTTP | 10 (0 to 30) %, 1.0 s |" in page.read_text()
     assert "| puts: 5x | 100 | 6,250 | 0.7 |" in page.read_text()
 
