@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.old_forms import LARGE_BATCH_TEXT, TOO_MANY_TRANSACTIONS
-from kvstore.cluster.operations import LOCKED, PARTICIPANT, Code, Failed, first_key
+from kvstore.cluster.operations import LOCKED, PARTICIPANT, Atomic, Code, Failed, first_key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.cluster.operations import Atomic, Validation
+    from kvstore.cluster.operations import Validation
     from kvstore.cluster.replication.coordinations import Coordination
     from kvstore.cluster.replication.locks import Obstacle
     from kvstore.cluster.transactions.host import Host
@@ -100,7 +100,10 @@ def without_vote(coordination: Coordination, host: Host) -> Failed:
 
 
 def range_unreachable(slot: int, condition: Validation, host: Host) -> Failed:
-    """Return the error for a transaction with a scanned range in a slot without a primary."""
+    """Return the error for a transaction that has read a slot which now has no primary."""
+    if condition.checks:
+        part = Atomic([*condition.checks[slot]])
+        return unreachable(slot, part, host, "it has no reachable primary")
     detail = (
         f"slot {slot} of the scanned range {_show(condition.prefix)} has no reachable primary"
         f"{_missing(slot, host)}; nothing was written"
@@ -111,7 +114,7 @@ def range_unreachable(slot: int, condition: Validation, host: Host) -> Failed:
 def not_validated(ranges: Sequence[Validation]) -> Failed:
     """Return the error for a transaction whose ranges could not be validated in time."""
     prefixes = ", ".join(_show(each.prefix) for each in ranges)
-    detail = f"a node did not validate the scan of {prefixes} in time; nothing was written"
+    detail = f"a node did not validate the read of {prefixes} in time; nothing was written"
     return Failed(Code.UNAVAILABLE, detail, RETRY_AFTER_MS, PARTICIPANT)
 
 

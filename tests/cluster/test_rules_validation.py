@@ -144,6 +144,44 @@ def test_long_logs_are_read_in_steps(monkeypatch, has_change):
     assert answer.is_unchanged != has_change
 
 
+# -- keys with versions (R51) --------------------------------------------------------------------
+
+
+def has_version(c, expect):
+    """Return whether the primary of the key `B` confirms its version; None without an answer."""
+    answer = c.run(request_for(1, Validation.of_checks({1: [Check(B, expect)]}))).answer
+    return answer.is_unchanged if type(answer) is Validated else None
+
+
+def test_r51_only_the_present_version_is_unchanged(c):
+    assert has_version(c, ABSENT)
+    old, new = [c.write(put(B, value)).answer.version for value in range(2)]
+    assert [has_version(c, each) for each in (ABSENT, old, new)] == [False, False, True]
+
+
+def test_r51_a_key_that_another_transaction_will_write_has_changed(c):
+    version = c.write(put(B, 0)).answer.version
+    c.unfinished(put(A, 1), put(B, 1))
+    assert has_version(c, version) is False
+
+
+def test_r51_an_expired_record_is_neither_present_nor_absent(c):
+    version = c.write(put(B, 0, ttl_ms=1_000)).answer.version
+    c.nodes[c.leader(1)].table.reads.ctx.unix_ms += 1_000
+    validator = validation.Validator(c.nodes[c.leader(1)].table.reads.ctx)
+    slot = c.nodes[c.leader(1)].table.slots[1]
+    for expect in (version, ABSENT):
+        condition = Validation.of_checks({1: [Check(B, expect)]})
+        assert not validator.validate(condition, validation.Served([slot], {})).is_unchanged
+
+
+def test_r51_a_primary_that_no_quorum_confirms_validates_no_version(c):
+    """It may have been deposed, and its successor may have changed the key."""
+    version = c.write(put(B, 0)).answer.version
+    c.stop(Confirmed)
+    assert has_version(c, version) is None
+
+
 # -- commits with ranges -------------------------------------------------------------------------
 
 

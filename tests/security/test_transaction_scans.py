@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.old_forms import with_ranges
-from kvstore.cluster.operations import Atomic, Code, Put, Scan, Validation
+from kvstore.cluster.operations import ABSENT, Atomic, Check, Code, Put, Scan, Validation
 from kvstore.cluster.records import VERSION_BYTES
 from kvstore.cluster.replication.transaction_records import INTENTS
 from kvstore.node.ports.checks import check_operation
@@ -60,3 +60,27 @@ def test_a_write_cannot_take_the_place_of_the_mark():
 def test_a_malformed_validation_is_refused(condition):
     assert check_operation(validating(condition), 8)
     assert check_operation(committing(condition), 8)
+
+
+@pytest.mark.parametrize(("key", "is_allowed"), [(b"a:2", True), (b"a:3", False), (b"w:", False)])
+def test_each_checked_key_needs_read_access(key, is_allowed):
+    condition = Validation.of_checks({0: [Check(b"a:1", ABSENT), Check(key, ABSENT)]})
+    for op in (validating(condition), committing(condition)):
+        assert check_operation(op, 8) is None
+        assert (refusal(TOKEN, op) is None) == is_allowed
+
+
+@pytest.mark.parametrize(
+    "checks",
+    [
+        {1: [Check(b"a", ABSENT)]},
+        {0: []},
+        {0: [Check(INTENTS, ABSENT)]},
+        {0: [Check(b"%d" % number, ABSENT) for number in range(1_001)]},
+    ],
+    ids=["other slot", "empty", "hidden key", "too many"],
+)
+def test_malformed_checks_are_refused(checks):
+    condition = Validation(SINCE, checks=checks)
+    for op in (validating(condition), committing(condition)):
+        assert check_operation(op, 8).code is Code.BAD_REQUEST
