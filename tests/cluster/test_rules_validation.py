@@ -21,6 +21,7 @@ from kvstore.cluster.records import record_version
 from kvstore.cluster.replication import validation
 from kvstore.cluster.replication.messages import Confirmed
 from kvstore.cluster.replication.scan import position_of
+from kvstore.cluster.replication.slot import Confirmation
 from kvstore.cluster.replication.steps import Lock
 from kvstore.cluster.replication.store import Damage
 from tests.cluster.test_rules_transactions import A, B, Slots, key_in, put
@@ -142,6 +143,37 @@ def test_long_logs_are_read_in_steps(monkeypatch, has_change):
         steps += 1
     assert steps > 3
     assert answer.is_unchanged != has_change
+
+
+# -- validations that another node forwards with its own confirmation (R6) -------------------------
+
+
+def is_answered_without_asking(c, voter, votes):
+    node = c.nodes[c.leader(0)]
+    condition = Validation(positions(c, [0]), prefix=b"seat:")
+    node.table.reads.join_validation(condition, "ticket", Confirmation(voter, votes))
+    has_to_ask = bool(node.table.reads.next)
+    node.table.reads.next.clear()
+    node.table.take_outputs()
+    return not has_to_ask
+
+
+def test_a_member_that_forwards_a_validation_confirms_it():
+    c = Slots([(1, 2, 3), (4, 2, 3), (1, 2, 3), (1, 2, 3)])
+    votes = c.nodes[2].table.reads.vote_in_all(1)
+    assert is_answered_without_asking(c, 2, votes)
+    assert not is_answered_without_asking(c, 4, votes), "it is no member"
+    assert not is_answered_without_asking(c, 0, votes), "it is a client"
+    assert not is_answered_without_asking(c, 2, votes[4:])
+    assert not is_answered_without_asking(c, 2, c.nodes[2].table.reads.vote_in_all(4))
+
+
+def test_a_confirmation_of_another_ballot_does_not_count(c):
+    before = c.nodes[2].table.reads.vote_in_all(c.leader(0))
+    renew_ballot_of_home(c)
+    c.wait(100)
+    assert not is_answered_without_asking(c, 2, before)
+    assert is_answered_without_asking(c, 2, c.nodes[2].table.reads.vote_in_all(c.leader(0)))
 
 
 # -- keys with versions (R51) --------------------------------------------------------------------

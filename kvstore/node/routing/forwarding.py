@@ -7,7 +7,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Protocol
 
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
-from kvstore.cluster.operations import Code, Failed, Get
+from kvstore.cluster.operations import Code, Failed, Get, Scan
 from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:
@@ -118,6 +118,8 @@ class Forwarding:
         if {*map(type, ops)} == {Get}:
             slots = [pending.slots[index] for pending, index in operations]
             confirmed = self._table.reads.vote(leader, slots)
+        elif all(type(op) is Scan and op.validation for op in ops):
+            confirmed = self._table.reads.vote_in_all(leader)
         request = Request(
             frame_id,
             client,

@@ -112,8 +112,8 @@ def stamp_not_confirmed(patch):
     """R47: the validation of a stamp is answered without asking a quorum."""
 
     @wrap(patch, Reads, "_join_groups")
-    def _(join, self, read, groups):
-        join(self, read, [] if hasattr(read.result, "unfinished") else groups)
+    def _(join, self, read, groups, confirmation):
+        join(self, read, [] if hasattr(read.result, "unfinished") else groups, confirmation)
 
 
 @plant(None)

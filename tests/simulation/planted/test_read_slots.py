@@ -15,7 +15,7 @@ PLANTS = {
 
 NOTICED_BY = {
     "version_check_ignores_locks": lambda patch: scenarios.test_write_skew_is_impossible(
-        scenarios.TwoClients(patch)
+        scenarios.TwoClients(patch), patch
     ),
     "version_check_ignores_expiry": lambda patch: (
         scenarios.test_a_key_that_has_expired_since_the_read_is_a_change(

@@ -20,6 +20,10 @@ def c(monkeypatch):
     return TwoClients(monkeypatch)
 
 
+def slot(key):
+    return slot_of(key.encode(), 8)
+
+
 def writes_of(c, function):
     """Run a transaction, and return the number of replicated writes in all slots."""
     c.pass_time(2)  # earlier decisions are deleted
@@ -43,10 +47,6 @@ def test_reading_one_slot_and_writing_another_is_one_write(c, read, written):
     if read == "absent":
         c.call(c.db.delete(source))
     assert writes_of(c, copying(source, target)) == 1
-
-
-def slot(key):
-    return slot_of(key.encode(), 8)
 
 
 @pytest.mark.long
@@ -78,29 +78,36 @@ def test_a_changed_key_repeats_the_function(c):
     assert (c.runs, c.call(c.db.get(c.home_key))) == (2, "new")
 
 
-def test_write_skew_is_impossible(c):
-    """Each of two transactions raises its own key if both are 0, and they commit together."""
+def test_write_skew_is_impossible(c, monkeypatch):
+    """Two transactions each raise a key if both keys are 0, and they validate at the same time."""
     keys = c.home_key, c.participant_key
-    have_read = set()
+    begun, ended = [], []
 
     def raising(key):
         async def function(tx):
-            total = sum((await tx.get_many(keys)).values())
-            have_read.add(key)
-            while len(have_read) < 2:  # noqa: ASYNC110 - the other task is in another process
-                await asyncio.sleep(0.0002)
-            if not total:
+            if not any((await tx.get_many(keys)).values()):
                 tx.put(key, 1)
 
         return function
 
-    c.transact(copying(*keys))  # both nodes have opened their internal clients
-    c.transact(copying(*keys[::-1]))
-    c.call(c.meanwhile(c.rival.transact(copying(*keys))))
+    def meet_the_other(arrived):
+        arrived.append(None)
+        while len(arrived) < 2:
+            yield Pause(0.001)
+
+    @wrap(monkeypatch, range_validations, "validate")
+    def _(validate, *arguments):
+        yield from meet_the_other(begun)
+        verdict = yield from validate(*arguments)
+        yield from meet_the_other(ended)
+        return verdict
+
+    c.call(c.meanwhile(c.rival.get_many(keys)))  # it connects, and is then as fast as the other
     rival = c.other.process.spawn(c.rival.transact(raising(keys[0])))
     c.transact(raising(keys[1]))
     c.run_until(rival.done)
     rival.result()
+    assert len(ended) == 2
     assert sum(c.call(c.db.get_many(keys)).values()) == 1
 
 
