@@ -10,8 +10,9 @@ import pytest
 
 import kvstore
 from kvstore import recipes
-from kvstore.values.codec import pack_value, unpack_value
+from kvstore.values.codec import pack_value, pack_values, unpack_value
 from kvstore.values.json import dump_json, load_json
+from tests.support.calls import calls_in
 
 pytestmark = pytest.mark.libraries
 
@@ -50,6 +51,21 @@ def record_classes(kind):
         pydantic.create_model("Model", __config__=config, vector=(kind, ...)),
         pydantic.dataclasses.dataclass(make_dataclass("Checked", fields), config=config),
     ]
+
+
+def test_an_array_of_numbers_is_not_decoded_when_it_is_packed(np):
+    vector = np.ones(384, "float32")
+    assert calls_in(lambda: pack_values([vector, vector]))["Decoder.decode"] == 0
+    assert calls_in(lambda: pack_value(vector))["Decoder.decode"] == 0
+    assert calls_in(lambda: pack_value([vector]))["Decoder.decode"] == 1
+
+
+def test_an_array_whose_fields_are_nested_too_deeply_is_refused(np):
+    dtype = np.dtype("u1")
+    for _ in range(70):
+        dtype = np.dtype([("inner", dtype)])
+    with pytest.raises(kvstore.BadRequest, match="nested deeper"):
+        pack_values([np.zeros(1, dtype)])
 
 
 def test_the_stored_form_stays_as_it_is(np, db):
