@@ -6,11 +6,13 @@ then a record is ruled out if it ignores a stored field that another member has.
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import combinations, product
 from typing import Any, Final, NamedTuple, get_args
 
 from kvstore.values.typed.classes import (
     bare,
+    class_of,
     fields_of,
     has_fields,
     is_choice,
@@ -19,6 +21,7 @@ from kvstore.values.typed.classes import (
     kept_names,
     known_names,
     outer_parts,
+    resolved,
     tags_of,
 )
 from kvstore.values.typed.comparing import is_same, is_stored_as, pack, unpack
@@ -27,12 +30,36 @@ from kvstore.values.typed.errors import MISFITS, Reader, UndeclaredChangeError, 
 _DISTINCT: Final = (str, int, bool, bytes)
 """Types of which no two have the same stored form."""
 
+_STORED_CLASSES: Final = frozenset({*_DISTINCT, float, list, dict})
+
 
 class Member(NamedTuple):
     """A member of a union. For one of Pydantic, ``kind`` is None unless it is a record class."""
 
     kind: Any
     read: Reader
+
+
+def union_reader(members: list[Member]) -> Reader:
+    """Return a reader like `read_union`, which tries only one member where that is enough.
+
+    If the members are different classes of stored forms, as in JSON, only the one with the class of
+    the stored form can be stored in that form again.
+    """
+    readers = {class_of(resolved(member.kind)): member.read for member in members}
+    read_any = partial(read_union, members)
+    if len(readers) < len(members) or not _STORED_CLASSES.issuperset(readers):
+        return read_any
+    if any(is_record(part) for member in members for part in outer_parts(member.kind)):
+        return read_any  # it gives their hooks a copy of the stored form
+
+    def read(stored: Any) -> Any:
+        cls = type(stored)
+        if cls not in readers:
+            return read_any(stored)
+        return readers[cls](stored) if cls is list or cls is dict else stored
+
+    return read
 
 
 def read_union(members: list[Member], stored: Any, library: Reader | None = None) -> Any:
