@@ -184,7 +184,9 @@ class TableWriter:
         mark = self._mark_for(attempt, changes)
         if mark and self._move_by_mark(tx, mark, changes, require, may_assume=may_assume):
             return
-        moves, _ = self._moves(self.last.indexes if self.last else (), changes)
+        # Predict the entries that `plan` will read, so that one request gets them too.
+        unique = [index for index in (self.last.indexes if self.last else ()) if index.spec.unique]
+        moves, _ = self._moves(unique, [c for c in changes if c.old is not None or not may_assume])
         expected, _ = _unique_entries(moves, may_assume=may_assume)
         definition, _ = self.read(tx, [mark, *expected] if mark else expected)
         indexes = definition.indexes if definition else ()
