@@ -71,7 +71,7 @@ class Access:
     client: Any
     direct: Any
     pids: list[int] = field(default_factory=list)
-    url: str = ""
+    cluster: LocalCluster | None = None
     filled: set[str] = field(default_factory=set)
     """The prefixes of `Trial.filled` that the store has."""
 
@@ -111,7 +111,7 @@ class Stores(ExitStack):
                 return self._own(kvstore.open(path, timeout=TIMEOUT_S))
             case Interface.PYTHON:
                 client = kvstore.connect(self._cluster.url, timeout=TIMEOUT_S)
-                return replace(self._own(client, self._nodes), url=self._cluster.url)
+                return replace(self._own(client, self._nodes), cluster=self._cluster)
             case Interface.HTTP:
                 http = self.enter_context(closing(Http(self._cluster.nodes[0].http_port)))
                 return replace(self.access(PYTHON), client=http)

@@ -46,7 +46,8 @@ class Trial:
         name: A key, prefix or name that nothing else in the store uses.
         folder: An empty folder, on the disk of the stores.
         direct: The fastest client of the same store, which prepares data and checks results.
-        url: The address of the store, if it is our cluster.
+        cluster: The store, if it is our cluster.
+        url: The address of that cluster.
         calls: How often the timed function has been called.
     """
 
@@ -55,7 +56,8 @@ class Trial:
         self.name = name
         self.folder = folder
         self.direct: Any = access.direct
-        self.url = access.url
+        self.cluster = access.cluster
+        self.url = access.cluster.url if access.cluster else ""
         self.calls = 0
         self.cost: Cost | None = None
         self.is_checked = False

@@ -9,8 +9,11 @@ from tests.bench.features.peers import Sqlite
 from tests.bench.features.stores import COMMAND, HTTP, OURS, RESP, SQLITE
 from tests.bench.features.subject import Subject
 from tests.bench.features.trial import VALUE, Trial
+from tests.bench.speed.indexing import make_embedded_index_ready, make_index_ready
 
 SCANS: Final = Subject("scans")
+INDEXED: Final = Subject("scans with the ordered index")
+"""The nodes start their index once they have served many such calls, and then keep it."""
 
 
 @SCANS.row("scan {} keys", 1_000, *OURS, HTTP, COMMAND, *RESP, SQLITE)
@@ -104,3 +107,29 @@ def first_after_deletes(db: Client | Sqlite, t: Trial) -> None:
     t.fill(t.pairs(f"{tag}deleted/") | {f"{tag}kept": VALUE})
     db.delete_prefix(f"{tag}deleted/")
     t.expect(t.time(lambda: [*db.scan(tag, ordered=True, limit=1)]), [(f"{tag}kept", VALUE)])
+
+
+@INDEXED.row("first 20 of {} sorted keys, with the index", 1_000, *OURS)
+def indexed_page(db: Client, t: Trial) -> None:
+    _make_index_ready(db, t)
+    page(db, t)
+
+
+INDEXED.also(SQLITE)(page)
+
+
+@INDEXED.row("list ten groups of {} keys, with the index", 1_000, *OURS)
+def indexed_level(db: Client, t: Trial) -> None:
+    _make_index_ready(db, t)
+    level(db, t)
+
+
+INDEXED.also(SQLITE)(level_by_skipping)
+
+
+def _make_index_ready(db: Client, t: Trial) -> None:
+    t.filled()
+    if t.cluster:
+        make_index_ready(t.cluster)
+    else:
+        make_embedded_index_ready(db)

@@ -1,4 +1,7 @@
-"""Tables with a unique and a sorted index. The rows of one size share their table."""
+"""Tables with a unique and a sorted index.
+
+The rows of one size share their table, so those that only read it come first.
+"""
 
 from dataclasses import astuple, dataclass, replace
 from typing import Any, Final
@@ -24,16 +27,25 @@ def _user(number: int) -> User:
     return User(number, f"{number}@example.org", f"city {number % 2}")
 
 
+def _declared(db: Client, name: str) -> recipes.Table[User]:
+    return recipes.table(db, name, type=User, unique=["email"], index=["city"])
+
+
 def _unindexed(db: Client, t: Trial, name: str) -> recipes.Table[User]:
     t.fill({keys.join(name, number): _user(number) for number in range(t.size)})
-    return recipes.table(db, name, type=User, unique=["email"], index=["city"])
+    return _declared(db, name)
 
 
 def _table(db: Client, t: Trial) -> recipes.Table[User]:
     name = f"users{t.size}"
     if db.get(keys.join(name, 0)) is None:
         _unindexed(db, t, name).build()
-    return recipes.table(db, name, type=User, unique=["email"], index=["city"])
+    return _declared(db, name)
+
+
+def _new_users(t: Trial) -> list[User]:
+    """Return `size` records that no earlier call of the trial has had."""
+    return [*map(_user, range(t.calls * t.size, (t.calls + 1) * t.size))]
 
 
 def _create(db: Sqlite, t: Trial, name: str) -> None:
@@ -82,6 +94,47 @@ def select_page(db: Sqlite, t: Trial) -> None:
     t.expect(found, [*map(_user, range(1, 40, 2))])
 
 
+@TABLES.row("get {} records in a call", 100, *OURS)
+def get_many(db: Client, t: Trial) -> None:
+    users = _table(db, t)
+    found = t.time(lambda: users.get_many(range(t.size)))
+    t.expect([*found.values()], [*map(_user, range(t.size))])
+
+
+@TABLES.also(SQLITE)
+def select_many(db: Sqlite, t: Trial) -> None:
+    _sql_table(db, t)
+    condition = f"id in ({','.join('?' * t.size)})"
+    found = t.time(lambda: _select(db, t.name, condition, *range(t.size)))
+    t.expect(found, [*map(_user, range(t.size))])
+
+
+@TABLES.row("scan half of {} records", 100, *OURS)
+def scan(db: Client, t: Trial) -> None:
+    users = _table(db, t)
+    t.expect(t.time(lambda: [*users.scan("city", "city 1")]), [*map(_user, range(1, t.size, 2))])
+
+
+@TABLES.also(SQLITE)
+def select_half(db: Sqlite, t: Trial) -> None:
+    _sql_table(db, t)
+    found = t.time(lambda: _select(db, t.name, "city = ? order by id", "city 1"))
+    t.expect(found, [*map(_user, range(1, t.size, 2))])
+
+
+@TABLES.row("count half of {} records", 100, *OURS)
+def count(db: Client, t: Trial) -> None:
+    users = _table(db, t)
+    t.expect(t.time(lambda: users.count("city", "city 1")), t.size // 2)
+
+
+@TABLES.also(SQLITE)
+def select_count(db: Sqlite, t: Trial) -> None:
+    _sql_table(db, t)
+    query = f"select count(*) from {t.name} where city = ?"
+    t.expect(t.time(lambda: db.sql.execute(query, ["city 1"]).fetchone()), (t.size // 2,))
+
+
 @TABLES.row("add to a table of {} records", 100, *OURS)
 def add(db: Client, t: Trial) -> None:
     users = _table(db, t)
@@ -90,11 +143,42 @@ def add(db: Client, t: Trial) -> None:
 
 
 @TABLES.also(SQLITE)
-def insert(db: Sqlite, t: Trial) -> None:
+def insert_in_sql(db: Sqlite, t: Trial) -> None:
     _sql_table(db, t)
     statement = f"insert into {t.name} values (?, ?, ?, ?)"
     t.time(lambda: db.sql.execute(statement, [*vars(_user(t.size + t.calls)).values()]))
     t.expect(len(_select(db, t.name, "id >= ?", t.size)), t.calls)
+
+
+@TABLES.row("insert into a table of {} records", 100, *OURS)
+def insert(db: Client, t: Trial) -> None:
+    users = _table(db, t)
+    first = 10**9  # above the ids of the row before
+    t.time(lambda: users.insert(_user(first + t.calls)))
+    t.expect(users.find("email", _user(first).email), _user(first))
+
+
+TABLES.also(SQLITE)(insert_in_sql)
+
+
+@TABLES.row("put {} records in a call", 100, *OURS)
+def put_many(db: Client, t: Trial) -> None:
+    users = _declared(db, t.name)
+    users.build()
+    t.time(lambda: users.put_many(_new_users(t)))
+    t.expect(users.count("email"), t.calls * t.size)
+
+
+@TABLES.also(SQLITE)
+def insert_many(db: Sqlite, t: Trial) -> None:
+    def put(_: object) -> None:
+        rows = [[*vars(user).values()] for user in _new_users(t)]
+        db.sql.executemany(f"insert or replace into {t.name} values (?, ?, ?, ?)", rows)
+
+    _sql_table(db, t)
+    db.sql.execute(f"delete from {t.name}")
+    t.time(lambda: db.transact(put))
+    t.expect(len(_select(db, t.name, "true")), t.calls * t.size)
 
 
 @TABLES.row("update one of {} records", 100, *OURS)

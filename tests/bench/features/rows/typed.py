@@ -41,6 +41,18 @@ class OrderModel(pydantic.BaseModel):  # type: ignore[misc]
     items: list[ItemModel]
 
 
+type Json = dict[str, Json] | list[Json] | str | int | float | bool | None
+
+
+@dataclass
+class Document:
+    body: Json
+
+
+def _document(t: Trial) -> Document:
+    return Document([{"id": n, "tags": ["a", "b"], "size": {"kg": n / 4}} for n in range(t.size)])
+
+
 def _order(t: Trial) -> Order:
     return Order(0, [Item(f"item {n}", n / 4, date(2026, 3, 9)) for n in range(t.size)])
 
@@ -105,6 +117,16 @@ def get_model(db: Client | Diskcache | Resp, t: Trial) -> None:
 @TYPED.row("put a Pydantic model with {} items", 10, *OURS, DISKCACHE, REDIS)
 def put_model(db: Client | Diskcache | Resp, t: Trial) -> None:
     t.expect(_put(db, t, _model(t)), _model(t))
+
+
+@TYPED.row("get a JSON field with {} items", 10, *OURS, DISKCACHE, REDIS)
+def get_document(db: Client | Diskcache | Resp, t: Trial) -> None:
+    t.expect(_get(db, t, _document(t)), _document(t))
+
+
+@TYPED.row("put a JSON field with {} items", 10, *OURS, DISKCACHE, REDIS)
+def put_document(db: Client | Diskcache | Resp, t: Trial) -> None:
+    t.expect(_put(db, t, _document(t)), _document(t))
 
 
 @TYPED.row("get an array of {} bytes", 10_000, *OURS, DISKCACHE, REDIS)
