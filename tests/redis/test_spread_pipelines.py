@@ -95,6 +95,23 @@ async def test_a_later_read_sees_no_older_state(gateways, port, db, store, monke
     assert value == (b"1" if late == "data" else None)
 
 
+async def test_writes_take_effect_in_order(db, store, monkeypatch):
+    commit = store.commit
+    committed = []
+
+    async def slow_for_data(writes):
+        is_data = writes[0].key.endswith(HEAD + b"data")
+        if is_data:
+            await asyncio.sleep(1)
+        result = await commit(writes)
+        committed.append("data" if is_data else "ready")
+        return result
+
+    monkeypatch.setattr(store, "commit", slow_for_data)
+    await replies_to(db, ["SET data 1", "SET ready 1"])
+    assert committed == ["data", "ready"]
+
+
 async def test_an_outage_of_one_key_fails_only_its_read(db, store, monkeypatch):
     attempts = []
 
