@@ -15,12 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
-from filelock import FileLock
-
 from kvstore.common.setting_values import user_path
 from kvstore.errors import BadRequest
-from kvstore.models.folders import NO_LOCKS, Filled, Folder, list_of, read_list
-from kvstore.system.files import cache_folder, folder_lock
+from kvstore.models.folders import Filled, Folder, list_of, read_list
+from kvstore.system.file_locks import folder_lock
+from kvstore.system.files import cache_folder
 from kvstore.system.paths import exists
 from kvstore.system.resources import disk_usage
 
@@ -98,13 +97,10 @@ class CachedCopy(NamedTuple):
 
         The revision is kept while a process holds it (`HeldCopy`) or is downloading into it.
         """
-        with suppress(OSError), ExitStack() as stack:  # includes lock timeouts and permissions
+        with suppress(OSError), ExitStack() as stack:  # the copy may belong to another user
             folder = Folder(self.folder)
-            try:
-                stack.enter_context(FileLock(folder.lock, blocking=False))
-            except OSError as error:
-                if error.errno not in NO_LOCKS:
-                    raise
+            if not stack.enter_context(folder.lock).try_acquire():
+                return False
             stack.callback(folder.remove_lock)
             if folder.remove():
                 lock_of_earlier_releases = self.folder.with_name(f"{self.folder.name}.lock")

@@ -29,11 +29,11 @@ import msgspec
 
 from kvstore.errors import BadRequest
 from kvstore.models.files import FileInfo, check_names
+from kvstore.system.file_locks import LockFile, folder_lock
 from kvstore.system.files import (
     MOVES_OPEN_FILES,
     can_be_path,
     change_owner,
-    folder_lock,
     ignores_case,
     replacing,
 )
@@ -50,9 +50,6 @@ _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 _NO_EXCHANGE: Final = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 """Errors of file systems that cannot exchange two folders, such as NFS."""
-
-NO_LOCKS: Final = (errno.ENOLCK, errno.EOPNOTSUPP, *_NO_EXCHANGE)
-"""Errors of file systems without locks."""
 
 
 class Filled(msgspec.Struct):
@@ -94,8 +91,8 @@ class Folder:
             self._path / _INNER_MANIFEST if self._is_unswappable else list_of(self._path)
         )
         self._staging = self._manifest
-        self.lock = self._beside("lock")
-        """The lock file. A process must hold this lock to change the folder."""
+        self.lock = LockFile(self._beside("lock"), is_required=False)
+        """A process must hold this lock to change the folder."""
 
     def _beside(self, suffix: str) -> Path:
         return self._manifest.with_name(f"{self._manifest.name}.{suffix}")
@@ -107,7 +104,7 @@ class Folder:
         """
         if MOVES_OPEN_FILES:
             with suppress(OSError):
-                self.lock.unlink()
+                self._beside("lock").unlink()
 
     def read_list(self) -> Filled | None:
         """Read the folder's manifest, which lists the files that were downloaded into it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import threading
@@ -13,9 +14,10 @@ import pytest
 
 import kvstore
 from kvstore.errors import BadRequest, CorruptValue
-from kvstore.models import Registry, folders
+from kvstore.models import AsyncRegistry, Registry, folders
 from kvstore.system.files import ignores_case
 from tests.support.model_files import content
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     pass
@@ -34,6 +36,35 @@ def test_two_downloads_into_one_folder_at_the_same_time_leave_it_whole(models, d
     with ThreadPoolExecutor(4) as threads:
         assert set(threads.map(download, range(4))) == {folder}
     assert content(folder) == {"weights": LARGE, "config.json": b"{}"}
+
+
+async def test_a_download_waits_for_another_and_can_be_cancelled(tmp_path, monkeypatch):
+    folder = tmp_path / "served"
+    other = folders.Folder(folder)
+    assert other.lock.try_acquire()
+    attempts = []
+    try_acquire = folders.LockFile.try_acquire
+
+    def counted(lock):
+        attempts.append(lock)
+        return try_acquire(lock)
+
+    monkeypatch.setattr(folders.LockFile, "try_acquire", counted)
+    async with kvstore.open_async(":memory:") as db:
+        models = AsyncRegistry(db, cache=tmp_path / "cache")
+        await models.publish("m", {"a": b"1"})
+        with other.lock:
+            cancelled, waiting = (
+                asyncio.create_task(models.download("m", 1, to=folder)) for _ in range(2)
+            )
+            await until(lambda: len(set(attempts)) == 2, "both downloads try the lock")
+            cancelled.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await cancelled
+            assert not folder.exists()
+            other.remove_lock()
+        assert content(await waiting) == {"a": b"1"}
+    assert not any(lock.is_held for lock in attempts)
 
 
 @pytest.mark.long
@@ -169,7 +200,7 @@ def test_a_complete_folder_is_used_where_nothing_can_be_written(models, tmp_path
 
     for name in ("begin", "finish"):
         monkeypatch.setattr(folders.Folder, name, refuse)
-    monkeypatch.setattr("kvstore.models.sync.downloads.FileLock", refuse)
+    monkeypatch.setattr(folders.LockFile, "try_acquire", refuse)
     assert models.download("m", 1, to=folder) == folder
 
 

@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 from uuid import uuid4
 
-from filelock import FileLock, Timeout
-
 from kvstore.backup.folders.names import CHANGES, MARKER, SUBFOLDERS, UNFINISHED, is_generated
 from kvstore.backup.folders.protocol import FolderBusy, lock_lost
 from kvstore.errors import SetupError
+from kvstore.system.file_locks import LockFile
 from kvstore.system.files import release_pages, replacing, sync_file, sync_folder
 from kvstore.system.paths import exists
 
@@ -31,7 +30,7 @@ class LocalFolder:
         # Resolved once, so that a switched symlink or `chdir` does not lead to another folder.
         self._path = Path(os.path.realpath(path))
         self.cluster_id = ""
-        self._lock_file: os.stat_result | None = None
+        self._lock: LockFile | None = None
 
     def __str__(self) -> str:
         return self._name
@@ -97,19 +96,18 @@ class LocalFolder:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Hold the folder's lock during the ``with`` block; first delete partly written files."""
-        lock = FileLock(self._path / "lock", blocking=False)
         try:
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with lock:
-                self._lock_file = Path(lock.lock_file).stat()
+            with LockFile(self._path / "lock", is_required=True) as lock:
+                if not lock.try_acquire():
+                    raise FolderBusy(f"another backup is being written to {self}")
+                self._lock = lock
                 self._remove_unfinished()
                 yield
-        except Timeout:
-            raise FolderBusy(f"another backup is being written to {self}") from None
         except OSError as error:
             raise SetupError(f"{self} cannot be written: {error.strerror}") from None
         finally:
-            self._lock_file = None
+            self._lock = None
 
     def _folders(self) -> list[str]:
         """Return the folders that are written. Without `MARKER`, `CHANGES` is another program's."""
@@ -118,12 +116,8 @@ class LocalFolder:
 
     def check_lock(self) -> None:
         """Raise `LockLost` if the locked file was deleted, which lets another backup start."""
-        if self._lock_file is None:
-            return
-        with suppress(FileNotFoundError):
-            if os.path.samestat(self._lock_file, (self._path / "lock").stat()):
-                return
-        raise lock_lost(self)
+        if self._lock is not None and not self._lock.is_in_place():
+            raise lock_lost(self)
 
     def _remove_unfinished(self) -> None:
         """Delete the temporary files that a killed backup has left."""

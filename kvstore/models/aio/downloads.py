@@ -7,9 +7,7 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
-
-from filelock import AsyncFileLock
+from typing import TYPE_CHECKING, Final
 
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.common.setting_values import user_path
@@ -27,7 +25,7 @@ from kvstore.models.aio.window import TIMEOUT_S, AsyncWindow
 from kvstore.models.cache import Cache, HeldCopy
 from kvstore.models.concurrency import async_ending_with
 from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
-from kvstore.models.folders import NO_LOCKS, Filled, Folder, downloaded_files
+from kvstore.models.folders import Filled, Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
 from kvstore.models.nearby import Nearby
 from kvstore.system.files import can_be_path
@@ -39,6 +37,8 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient
     from kvstore.models.folders import Copy
     from kvstore.models.parts import Part
+
+_LOCK_POLL_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,19 +154,15 @@ class AsyncDownloads:
         folder = await asyncio.to_thread(Folder, target)
         if await self._is_complete(folder, wanted):
             return
-        lock = AsyncFileLock(folder.lock)
-        try:
-            await lock.acquire()
-        except OSError as error:
-            if error.errno not in NO_LOCKS:
-                raise
-        try:
+        with folder.lock:
+            # The lock is polled and its file deleted on the caller's thread. A worker thread
+            # could do either after the caller has been cancelled.
+            while not folder.lock.try_acquire():
+                await asyncio.sleep(_LOCK_POLL_S)
             if not await self._is_complete(folder, wanted):  # another process may have done it
                 nearby = Nearby(self._nearby_files(wanted.model, wanted.revision, target))
                 await self._download_into(folder, wanted, nearby, progress)
-            await asyncio.to_thread(folder.remove_lock)
-        finally:
-            await lock.release()
+            folder.remove_lock()
 
     async def _is_complete(self, folder: Folder, wanted: _Wanted) -> bool:
         """Return whether a folder already has the files to download, so that none must be fetched.

@@ -12,8 +12,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-# These have a form for each system. They choose it now, and keep the one for this system.
-import filelock
+# It has a form for each system. It chooses now, and keeps the one for this system.
 import psutil
 
 OF_OS = """
@@ -68,6 +67,17 @@ def chmod(path, mode, *, change=os.chmod, **options):
     change(path, mode if Path(path).is_dir() else mode & ~0o111, **options)
 
 
+def locking(descriptor, mode, _length):
+    """`msvcrt.locking`, which reports a conflict as a lack of permission."""
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise OSError(errno.EACCES, os.strerror(errno.EACCES)) from None
+
+
+sys.modules["msvcrt"] = SimpleNamespace(
+    locking=locking, LK_NBLCK=fcntl.LOCK_EX, LK_UNLCK=fcntl.LOCK_UN
+)
 asyncio.SelectorEventLoop.add_signal_handler = has_none
 asyncio.SelectorEventLoop.remove_signal_handler = has_none
 os.chmod = chmod
@@ -82,4 +92,3 @@ subprocess.Popen.send_signal = refusing(
     subprocess.Popen.send_signal, errno.EINVAL, lambda _, number: number != signal.SIGTERM
 )
 subprocess.Popen.kill = lambda process: process.poll() is None and os.kill(process.pid, 9)
-__all__ = ["filelock", "psutil"]
