@@ -5,6 +5,7 @@ They stand apart from `protocol` so that a client imports nothing of the replica
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Annotated
 
 import msgspec
@@ -211,7 +212,10 @@ Frame = (
 )
 
 
-_decoder: msgspec.msgpack.Decoder[Frame] = msgspec.msgpack.Decoder(Frame)
+@cache
+def _decoder() -> msgspec.msgpack.Decoder[Frame]:
+    """Build the decoder on first use. That is slow, and a private store receives no frames."""
+    return msgspec.msgpack.Decoder(Frame)
 
 
 def decode_frame(body: bytes) -> Frame:
@@ -225,7 +229,7 @@ def decode_frame(body: bytes) -> Frame:
             text says where.
     """
     try:
-        return _decoder.decode(body)
+        return _decoder().decode(body)
     except MALFORMED as error:
         raise FrameError(f"not a message of this protocol: {error}") from error
 
@@ -240,5 +244,5 @@ def node_decoder(
 ) -> FrameDecoder[Frame]:
     """Return a decoder for one connection that accepts every message."""
     return FrameDecoder(
-        _decoder.decode, _decode_large, expect_magic=expect_magic, frame_bytes_max=frame_bytes_max
+        _decoder().decode, _decode_large, expect_magic=expect_magic, frame_bytes_max=frame_bytes_max
     )
