@@ -81,12 +81,14 @@ def test_a_changed_key_repeats_the_function(c):
 def test_write_skew_is_impossible(c, monkeypatch):
     """Two transactions each raise a key if both keys are 0, and they validate at the same time."""
     keys = c.home_key, c.participant_key
-    begun, ended = [], []
+    have_read, begun, ended = [], [], []
 
     def raising(key):
         async def function(tx):
             if not any((await tx.get_many(keys)).values()):
                 tx.put(key, 1)
+            for pause in meet_the_other(have_read):
+                await asyncio.sleep(pause.seconds)
 
         return function
 
@@ -102,7 +104,6 @@ def test_write_skew_is_impossible(c, monkeypatch):
         yield from meet_the_other(ended)
         return verdict
 
-    c.call(c.meanwhile(c.rival.get_many(keys)))  # it connects, and is then as fast as the other
     rival = c.other.process.spawn(c.rival.transact(raising(keys[0])))
     c.transact(raising(keys[1]))
     c.run_until(rival.done)
