@@ -11,7 +11,7 @@ is gone, the node forgets the name. So nobody has to be told that a table has en
 A node learns a name from `build` (`Get.guards_table`), from a write through the table, or from a
 peer. It passes a new definition's name on at once, and sends all names first on each new
 connection. So a peer has the name before any later promise, confirmation or acknowledgement from
-this node, and it cannot serve a slot without those.
+this node. A peer that serves its slots without this node is told by the client of `build`.
 """
 
 import asyncio
@@ -135,6 +135,9 @@ class TableGuard:
         elif type(op) is Get:
             is_asking = op.guards_table and len(ticket[0].results) == 1
             name = op.key.removesuffix(DEFINITION) if is_asking else None
+            if name is not None:  # at once, because this node may be cut off from the definition
+                self._learned_meanwhile.add(name)
+                self._learn(name)
         elif self._heads and not isinstance(op, Scan | Atomic | Get):
             name = self._owner(op) if op.key.partition(b":")[0] in self._heads else None
         else:
@@ -233,14 +236,13 @@ class TableGuard:
                 self._router.release(ticket, result if is_final else None)
             elif isinstance(op, Get):
                 assert isinstance(result, Found)
-                answer = self._answer_once_known(name, ticket, Guarded(result.record))
-                self._tasks.start(answer, "table guard")
+                self._tasks.start(self._answer_once_known(name, ticket, result), "table guard")
             elif type(op) is Delete and _is_dropped(name, op.key, indexes):
                 self._router.release(ticket, None, is_cleared=True)
             else:
                 self._router.release(ticket, _refusal(name, op))
 
-    async def _answer_once_known(self, name: bytes, ticket: Ticket, result: Result) -> None:
+    async def _answer_once_known(self, name: bytes, ticket: Ticket, found: Found) -> None:
         """Answer the read of a `build` when each peer has confirmed the name, or is away."""
         pending, at = ticket
         self._send_unconfirmed(name)  # again, because a confirmation can get lost
@@ -249,7 +251,9 @@ class TableGuard:
             for node in self._unconfirmed.get(name, ())
         ):
             await asyncio.sleep(POLL_S)
-        self._router.release(ticket, result)
+        self._router.release(
+            ticket, found if self._unconfirmed.get(name) else Guarded(found.record)
+        )
 
     # -- the names ---------------------------------------------------------------------------
 

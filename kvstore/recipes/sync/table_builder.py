@@ -485,7 +485,7 @@ def _guarded_definition(core: ClientCore, deadline: float, key: str) -> Flow[Any
         return None
     if not isinstance(outcome, Found | Guarded):
         refuse(outcome, f"get of {shown(key)}", reads=True)
-    if isinstance(outcome, Found):  # from a node of 0.13, but others may have been upgraded
+    if isinstance(outcome, Found):  # that node has not reached all others, or runs 0.13
         yield from core.tell_all(get, core.now() + _TELL_ALL_S)
     return value_of(outcome.record, key)
 
