@@ -13,8 +13,6 @@ A *version* ``(ballot, sequence)`` names the operation that wrote a record.
 All three are compared lexicographically, as tuples are.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -11,17 +11,12 @@ clocks, the earlier is safe for expiry, and the later for new deadlines. But if 
 apart, the later may keep a lock for days, so no key gets a deadline.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Mapping
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.cluster.ballot import NodeId
-
+from kvstore.cluster.ballot import NodeId
 
 TRUSTED_MS: Final = 2_000
 """A node uses its own clock if that is this near to the median. It is then exact to the

@@ -39,8 +39,6 @@ the removal of expired keys never meet them.
 only the bytes after it, so no user's value can be taken for a manifest.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import lru_cache
 from hashlib import blake2b

@@ -26,9 +26,8 @@ The properties `Touch.lifetime_ms`, `Incr.step`, `Put.absolute_expiry_ms`, `Scan
 `Scan.is_merge` read both forms too, and go with this module.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
@@ -48,13 +47,10 @@ from kvstore.cluster.operations import (
     Failed,
     Incr,
     Put,
+    Scan,
     Touch,
+    Validation,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.operations import Scan, Validation
 
 ADDABLE: Final = b"+"
 """The condition of a put that stands for an increment."""

@@ -4,8 +4,6 @@ The site is built from the root of the repository, so the links that work there 
 Its navigation is the list of pages in `index.md`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Share one asyncio client between many tasks. It sends their calls together, in batches."""
 
-from __future__ import annotations
-
 import asyncio
 
 import kvstore

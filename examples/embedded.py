@@ -1,7 +1,5 @@
 """Use the store inside one process, without a server. Writes are durable when the calls return."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 

@@ -1,7 +1,5 @@
 """A tour of the blocking client. It needs a running cluster: `make run`."""
 
-from __future__ import annotations
-
 import kvstore
 
 

@@ -9,19 +9,13 @@ Some keys are asked for more than others. With bounded loads (Mirrokni, Thorup a
 2016) a node that has more than its share of the work passes new work on to the next one.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeGuard
+from typing import Final, TypeGuard
 
-from kvstore.common.names import name_text, plain_name
+from kvstore.common.names import Name, name_text, plain_name
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from kvstore.common.names import Name
 
 LOAD_FACTOR: Final = 1.25
 """Maximum load of a node, as a multiple of the average load."""

@@ -4,8 +4,6 @@ MLflow finds this plugin by its entry point. Artifacts are files of `kvstore.fil
 ``KVSTORE_URL`` names the cluster. Names may have brackets, so no call here takes patterns.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path, PurePosixPath
 from typing import Any

@@ -7,17 +7,15 @@ A span never has a value, and has a key only on request. Error messages quote bo
 has only the type of the error.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from opentelemetry import context, trace
 from opentelemetry.instrumentation.instrumentor import BaseInstrumentor
@@ -30,9 +28,6 @@ from kvstore.client.typed import MISSING
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
 from kvstore.errors import VersionConflict
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 __all__ = ["RingkvInstrumentor"]
 

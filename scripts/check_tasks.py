@@ -5,8 +5,6 @@ creates. Ruff's banned names cannot check that, because they miss methods such a
 ``loop.create_task``.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

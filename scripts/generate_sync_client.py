@@ -20,8 +20,6 @@ such as `kvstore.recipes.concurrency`.
 ``--check`` changes nothing, and fails if a file is out of date; `make lint` calls it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

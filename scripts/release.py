@@ -5,21 +5,17 @@ loaded and run. In each, a node has to store and return a key. The number of the
 `kvstore.__version__`.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cli.local.local_cluster import next_free_port
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 ROOT: Final = Path(__file__).parents[1]
 DIST: Final = ROOT / "dist"

@@ -1,7 +1,5 @@
 """Errors can be pickled, as a process pool does to hand them from worker to caller."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

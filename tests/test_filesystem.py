@@ -1,13 +1,13 @@
 """The test suite of fsspec for file systems, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from io import UnsupportedOperation
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import fsspec
 import pytest
@@ -29,10 +29,6 @@ from kvstore.cluster.large_values import PART_BYTES, SIZE_BYTES_MAX
 from kvstore.cluster.records import HEAD_BYTES_MAX
 from kvstore.filesystem import KVFileSystem
 from tests.support.node_harness import running
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,5 @@
 """The first command of a newcomer, on a machine that lacks something, in a folder with a space."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

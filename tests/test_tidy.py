@@ -1,7 +1,5 @@
 """Style that needs no review: assertions stay on, and nothing is left for later."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """OpenTelemetry spans of both clients, with the real SDK. No exporter uses the network."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

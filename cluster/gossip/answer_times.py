@@ -13,15 +13,11 @@ answer time, so the quickest answer of a member shows its distance (as in BBR; C
 2016).
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from statistics import median_high
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.ballot import NodeId
 
 PING_EXPIRY_MS: Final = 2_000
 """An unanswered ping is forgotten after this time, which is longer than any network round trip."""

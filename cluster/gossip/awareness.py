@@ -6,8 +6,6 @@ accusation against itself raises the score, and an answer in time lowers it. Whi
 high, the node probes less often and waits longer for answers.
 """
 
-from __future__ import annotations
-
 
 class Awareness:
     """This node's local health score, from 0 (healthy) to ``score_max`` (least healthy)."""

@@ -12,13 +12,8 @@ even less, because the first node that declares the member dead informs all othe
 important updates enter the queue as if they had been sent several times already.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.gossip.members import MemberUpdate
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.gossip.members import MemberUpdate
 
 ACCUSATION_SENDS = 3
 """How often a node sends an accusation. Three sends reach nearly all nodes, and more do not detect

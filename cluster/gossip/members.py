@@ -8,8 +8,6 @@ accused member, and only that member can refute it, with a higher incarnation.
 The topology decides which nodes are members (rule 17), not this file.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

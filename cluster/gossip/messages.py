@@ -1,7 +1,5 @@
 """The messages of the failure detector. Each of them also carries updates about members."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.ballot import NodeId

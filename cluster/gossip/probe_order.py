@@ -6,14 +6,10 @@ again for the next round. Here each call of `next` does one step of that shuffle
 probed in this round.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol
 
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.ballot import NodeId
 
 
 class Chance(Protocol):

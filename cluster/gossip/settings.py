@@ -1,7 +1,5 @@
 """Settings of the failure detector, and the trade-off behind each."""
 
-from __future__ import annotations
-
 from math import ceil, log10
 
 import msgspec

@@ -6,13 +6,9 @@ shortest time applies (Lifeguard, arXiv:1707.00788, LHA-Suspicion). A cluster th
 independent accusers uses the shortest time at once.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.ballot import NodeId
 
 
 def suspicion_timeout_ms(

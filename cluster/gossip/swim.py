@@ -26,9 +26,7 @@ Deviations from SWIM:
 Safety never depends on this file: a wrong verdict only reroutes requests, and never loses data.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 
@@ -45,12 +43,8 @@ from kvstore.cluster.gossip.members import (
 )
 from kvstore.cluster.gossip.messages import GossipMessage, Ping, PingAck, PingNack, PingReq
 from kvstore.cluster.gossip.probe_order import Chance, ProbeOrder
+from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.suspicion import Suspicion
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.gossip.settings import SwimSettings
 
 Sends = list[tuple[NodeId, GossipMessage]]
 """Messages to send, each with its receiver."""

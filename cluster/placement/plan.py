@@ -4,17 +4,12 @@ The present primary of a slot sends a copy to each new owner, so the present pri
 bytes and time. A change of the primary among the same owners costs two round trips and no copy.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
 from kvstore.cluster.ballot import NodeId
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 BEGIN_S = 2.0
 """Estimated time until every node has learned of a change and has checked its slots."""

@@ -8,15 +8,10 @@ Random points load the nodes unevenly. `placement.assign` corrects that: it skip
 hold their share.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
 
 import mmh3
 from sortedcontainers import SortedList
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 Seat = int
 """A node's number on the ring and in the table of owners, 1 to 65,535."""

@@ -5,19 +5,11 @@ A node holds each slot at most once, and a zone or a machine stays within its bo
 their weights (water-filling: the *level* is the number of slots per unit of weight).
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator, Mapping, Sequence
 from math import floor
-from typing import TYPE_CHECKING
 
-from kvstore.cluster.placement.spread import Spread
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from kvstore.cluster.placement.ring import Seat
-    from kvstore.cluster.placement.spread import Group, PlacedNode
-
+from kvstore.cluster.placement.ring import Seat
+from kvstore.cluster.placement.spread import Group, PlacedNode, Spread
 
 ROUNDING = 1e-6
 """Tolerance for comparing shares: larger than their rounding error, much smaller than a slot."""

@@ -10,16 +10,12 @@ The sets of nodes within these bounds are the bases of a matroid (Frank and Tard
 several zones counts as one machine in each of them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from kvstore.cluster.placement.ring import Seat
+from kvstore.cluster.placement.ring import Seat
 
 
 class PlacedNode(Protocol):

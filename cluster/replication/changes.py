@@ -1,7 +1,5 @@
 """Changes of keys and the states of a watch, which nodes and clients share."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 Change = tuple[bytes, bytes | None]

@@ -12,15 +12,11 @@ nothing, not even the key log of a first page, which would take the same space a
 The copies of a new member free nothing, so they never pause.
 """
 
-from __future__ import annotations
-
 from itertools import dropwhile
 from operator import indexOf
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.slot import Copy, Slot
-    from kvstore.cluster.replication.space import Disks
+from kvstore.cluster.replication.slot import Copy, Slot
+from kvstore.cluster.replication.space import Disks
 
 SPACE_DIVISOR = 8
 """A copy with n older ones may take 1/n of the free space divided by this. A thousand copies then

@@ -10,8 +10,6 @@ The pages stay in memory, so a crash or a lost page changes nothing on the disk.
 the receiver says how far it has come (`resume`).
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING
 

@@ -12,24 +12,18 @@ Content with a bad block is never deleted. The compaction that frees its space w
 and the rebuild that follows (rule 21) would find no room. So all records are read first.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Position
 from kvstore.cluster.records import INCOMPLETE_KEY, RECORD_HEAD_BYTES
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.difference import stored_bytes
 from kvstore.cluster.replication.key_log import LogEntry, encode_entry
+from kvstore.cluster.replication.messages import Chunk
 from kvstore.cluster.replication.replica import step_down
-from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.replication.slot import Copy, Slot
+from kvstore.cluster.replication.store import Damage, Store
 from kvstore.cluster.replication.transfer import page
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.messages import Chunk
-    from kvstore.cluster.replication.slot import Copy, Slot
-    from kvstore.cluster.replication.store import Store
 
 EMPTIED_RECORD = bytes(RECORD_HEAD_BYTES) + b"emptied"
 """The only record of an emptied replica, under `INCOMPLETE_KEY`. Its checksum is wrong."""

@@ -5,9 +5,7 @@ changes and the answer. A failed condition has no changes. Only the primary eval
 replicas store the resulting records.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import Any, assert_never
 
 import msgpack
 
@@ -45,11 +43,9 @@ from kvstore.cluster.records import (
     is_manifest,
     record_version,
 )
+from kvstore.cluster.replication.changes import Change
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.store import Damage, check_intact
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.changes import Change
-    from kvstore.cluster.replication.context import Context
 
 Evaluation = tuple["list[Change] | None", Result]
 """The changes (None: nothing is written) and the answer."""

@@ -3,19 +3,12 @@
 Watchers receive a change when it is committed. Until then the slot's `Feed` keeps it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from kvstore.cluster.large_values import is_hidden
-from kvstore.cluster.replication.changes import WatchState, size_bytes
-from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.changes import Change
-    from kvstore.cluster.replication.outputs import Outputs, Watcher
+from kvstore.cluster.replication.changes import Change, WatchState, size_bytes
+from kvstore.cluster.replication.outputs import CommittedChange, Outputs, Watcher, WatchNotice
 
 
 class FeedMemory:

@@ -1,7 +1,5 @@
 """What nodes and `kvstore accept-loss` tell each other about surviving copies (`survivors`)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

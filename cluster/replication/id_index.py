@@ -9,19 +9,13 @@ The index has 12 bytes for each entry: a hash of the id, and the sequence. A hit
 the entry itself.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from struct import Struct
-from typing import TYPE_CHECKING
 
-from kvstore.cluster.replication.key_log import decode_entry, log_page
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.key_log import LogEntry, OperationId
-    from kvstore.cluster.replication.slot import Primary, Slot
-    from kvstore.cluster.replication.store import Store
+from kvstore.cluster.replication.key_log import LogEntry, OperationId, decode_entry, log_page
+from kvstore.cluster.replication.slot import Primary, Slot
+from kvstore.cluster.replication.store import Store
 
 TICK_ENTRIES_MAX = 8_192
 """Maximum number of entries added to all indexes in one tick. It is checked between pages."""

@@ -6,21 +6,22 @@ a merge, and within the same limits on bytes and on waits for the disk.
 For a scan with a separator, it takes one seek and one get for each group, whatever its size.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
+from collections.abc import Callable
 from itertools import accumulate
 from operator import add
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from kvstore.cluster.operations import Scan
 from kvstore.cluster.replication.scan import PAGE_KEYS_MAX
-from kvstore.cluster.replication.store import PREFIX_BYTES, STEP_WAIT_US, KeyQuery
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.operations import Scan
-    from kvstore.cluster.replication.store import Index, Prefix, Store
+from kvstore.cluster.replication.store import (
+    PREFIX_BYTES,
+    STEP_WAIT_US,
+    Index,
+    KeyQuery,
+    Prefix,
+    Store,
+)
 
 KEYS_PER_SLOT_MAX = 2
 """A page with more keys is not short: a seek in each slot is cheaper than a get of each record."""

@@ -11,17 +11,11 @@ and a sender that returns does not repeat its summary if its own link stayed ope
 The slots that this node leads are not in here, because their roles say so (`Slot.role`).
 """
 
-from __future__ import annotations
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.records import BALLOT_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from collections.abc import Set as AbstractSet
-
-    from kvstore.cluster.ballot import NodeId
 
 
 class Leaders:

@@ -9,20 +9,14 @@ Slots share a few configs, and a config names at most a dozen nodes. So among a 
 groups that meet in some config are combined, not half a million pairs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from itertools import combinations
-from typing import TYPE_CHECKING
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.quorum import is_quorum
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from collections.abc import Set as AbstractSet
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.cluster.replication.slot_config import SlotConfig
 
 
 def losses(

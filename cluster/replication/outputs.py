@@ -10,22 +10,18 @@ conditions as its followers (rule 2).
 and other answers need no durability.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
 from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.operations import Result, Validation
+from kvstore.cluster.replication.changes import Change, WatchState
 from kvstore.cluster.replication.messages import SlotMessage
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.changes import Change, WatchState
-    from kvstore.cluster.replication.steps import CoordinationId
+from kvstore.cluster.replication.steps import CoordinationId
 
 Ticket = Any
 """Identifies the caller to the node; the core does not look inside."""

@@ -5,15 +5,10 @@ Practice, 2014, section 4.3). So any two quorums of one config share a member, a
 joint config shares one with the quorums of the configs before and after it. Learners never count.
 """
 
-from __future__ import annotations
+from collections.abc import Container, Mapping
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.slot_config import SlotConfig
 
 
 def is_quorum(nodes: Container[NodeId], config: SlotConfig) -> bool:

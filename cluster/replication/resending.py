@@ -9,16 +9,10 @@ dropped it. Otherwise the request was made before the page could arrive, and is 
 Safety depends on none of this: messages that arrive out of order only cause a duplicate.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from kvstore.cluster.replication.messages import Gap
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import Position
-    from kvstore.cluster.replication.messages import Fetch, More
+from kvstore.cluster.ballot import Position
+from kvstore.cluster.replication.messages import Fetch, Gap, More
 
 SEND_AGAIN_MS = 1_000
 """Minimum time before a page is sent or requested again. The receiver may keep refusing it."""

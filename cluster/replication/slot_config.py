@@ -6,8 +6,6 @@ itself (rules 13 to 15). It holds one member set, or two while the members chang
 preference: its first reachable member should be the primary (rule 10).
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

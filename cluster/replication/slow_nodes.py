@@ -11,17 +11,13 @@ just while it leads, so each relapse doubles its time of recovery.
 The thresholds are heuristics, and nodes may disagree. They affect only which member leads.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from enum import IntEnum
 from statistics import median_high
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.speeds import SpeedReport
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.speeds import SpeedReport
 
 OUTLIER_SYNC_MS = 512
 OUTLIER_FACTOR = 8

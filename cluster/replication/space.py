@@ -36,26 +36,20 @@ A node tells its peers when it becomes full and when it has room again
 its quorum, but no promise is broken.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from kvstore.cluster.operations import Atomic, Check, Code, Delete, Failed
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.operations import Atomic, Check, Code, Delete, Failed, Write
+from kvstore.cluster.replication.changes import Change
 from kvstore.cluster.replication.messages import Space
 from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.slot import Slot
+from kvstore.cluster.replication.store import Store
 from kvstore.cluster.replication.transaction_records import is_transaction_key
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from collections.abc import Set as AbstractSet
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.operations import Write
-    from kvstore.cluster.replication.changes import Change
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.replication.store import Store
 
 RETRY_AFTER_MS = 2_000
 """How long a client should wait after a refusal for lack of space. Nodes check their free space

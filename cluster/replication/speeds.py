@@ -7,18 +7,14 @@ time to all peers. The time is rounded, so that a report seldom changes, and nev
 Reports may be late. Safety does not depend on them.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Collection
+from collections.abc import Set as AbstractSet
+from typing import Annotated
 
 import msgspec
 
 from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import NODES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from collections.abc import Set as AbstractSet
 
 FAST_SYNC_MS = 64
 """The fixed part of each timer covers fsyncs up to this time."""

@@ -12,8 +12,6 @@ lost position find it older than the key log (rule 5, `replication.watches`). A 
 era never takes a ballot of a later one (`Slot.may_lead`), so it cannot replace the new content.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 

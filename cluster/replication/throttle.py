@@ -6,8 +6,6 @@ may take the bucket into debt; the next message then waits until the debt is pai
 rate holds whatever the size of a message, and a message larger than the bucket is not stuck.
 """
 
-from __future__ import annotations
-
 BURST_MS = 100
 """The bucket holds the tokens of at most this time, which limits the burst after a pause."""
 

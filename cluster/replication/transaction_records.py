@@ -8,21 +8,16 @@ With a new key for each transaction, the tombstones of the storage engine would 
 with which a new primary loads these records.
 """
 
-from __future__ import annotations
-
+from collections.abc import Container
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from kvstore.cluster.large_values import HIDDEN
 from kvstore.cluster.records import RecordError, decode_record, encode_record, with_version
+from kvstore.cluster.replication.changes import Change
 from kvstore.cluster.replication.steps import CoordinationId
-
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from kvstore.cluster.replication.changes import Change
 
 TRANSACTION_RECORDS: Final = HIDDEN + b"t"
 INTENTS: Final = TRANSACTION_RECORDS + b"i"

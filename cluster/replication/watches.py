@@ -25,29 +25,19 @@ Memory is bounded. If all slots together keep more than `KEPT_BYTES_MAX`, the wa
 fullest slots are told "moved" and continue from the key log.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.large_values import is_hidden
 from kvstore.cluster.records import pack_version, record_version, unpack_version
-from kvstore.cluster.replication.changes import SUPERSEDED, WatchState, size_bytes
+from kvstore.cluster.replication.changes import SUPERSEDED, Change, WatchState, size_bytes
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.feed import Feed, FeedMemory, Joining
 from kvstore.cluster.replication.key_log import decode_entry, log_page
-from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
+from kvstore.cluster.replication.outputs import CommittedChange, Watcher, WatchNotice
 from kvstore.cluster.replication.quorum import is_quorum
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.store import STEP_WAIT_US, Damage, check_intact
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from kvstore.cluster.replication.changes import Change
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.outputs import Watcher
-    from kvstore.cluster.replication.slot import Slot
-
 
 KEPT_BYTES_MAX = 64 * 1_048_576
 """Maximum size of the uncommitted changes that all slots together buffer for watchers."""

@@ -10,21 +10,14 @@ receives the content because of that.
 Nothing here affects safety. `scheduling.sweep` finds slots for which a message was lost.
 """
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.candidate import send_establish
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.writes import is_caught_up
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.scheduling.handovers import Handovers
+from kvstore.cluster.scheduling.handovers import Handovers
 
 UNDER_WAY_MAX = 64
 """Maximum number of slots that are catching up at once for one peer: a few milliseconds of work on

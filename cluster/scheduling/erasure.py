@@ -11,25 +11,18 @@ needs to know about erasing.
 The requests have no answer. The node sees the result in its own logs, and repeats them until then.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from kvstore.cluster.ballot import NodeId, Position
 from kvstore.cluster.replication import key_log
-from kvstore.cluster.replication.key_log import decode_entry, log_begin, log_page
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.key_log import LogEntry, decode_entry, log_begin, log_page
 from kvstore.cluster.replication.messages import Erase
 from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.writes import propose, trim_log
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.ballot import NodeId, Position
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.key_log import LogEntry
-    from kvstore.cluster.replication.slot import Slot
 
 SEARCHED_BYTES_MAX = 524_288
 """Bytes of key logs that one tick searches: about 10,000 entries. It is checked between pages."""

@@ -14,24 +14,18 @@ long and steps are rare, so a step may also do twice the work that recent writes
 Beyond that work, a step ends once it has waited `STEP_WAIT_US` for the disk.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from kvstore.cluster.ballot import Position
 from kvstore.cluster.limits import EXPIRY_EXTRA_KEYS_MAX, EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX
 from kvstore.cluster.records import expires_at_ms, expiry_work
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.store import STEP_WAIT_US, Damage, check_intact
 from kvstore.cluster.replication.writes import delete_expired, note_expiry
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.ballot import Position
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
 
 EMPTY_CHECK_WORK = 1
 """Work charged for checking a slot in which nothing is due. A new primary checks 2,560 slots in a

@@ -5,23 +5,16 @@ handed over as soon as that member is up to date, some slots at a time. New requ
 wait until the successor leads it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.messages import HandOver, Retiring
 from kvstore.cluster.replication.replica import step_down
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Call, Primary, Slot
 from kvstore.cluster.replication.writes import is_caught_up
 from kvstore.cluster.scheduling.succession import preferred_leader
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Call, Slot
 
 HANDOVER_SLOTS_MAX = 32
 """Maximum number of slots that are handed over at once. Requests to them wait for three round trips

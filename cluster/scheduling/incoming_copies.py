@@ -8,19 +8,13 @@ A member needs no place. Its copies pause while disk space is short (`replicatio
 are resumed here.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 from kvstore.cluster.limits import COPIES_IN_FLIGHT_MAX
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.difference import FORGET_MS, SILENCE_MS
 from kvstore.cluster.replication.replica import fetch_next
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
+from kvstore.cluster.replication.slot import Slot
 
 RESERVED_MS = 2_000
 """How long a reservation for an incoming copy lasts if its first page does not arrive."""

@@ -21,17 +21,16 @@ It is separate from `scheduling.sweep` because it restarts when the owners chang
 when every slot is on its owners.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from enum import IntEnum
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import MOVES_IN_FLIGHT_MAX
 from kvstore.cluster.replication.candidate import send_establish
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.messages import Chunk, Fetch, Gap, Install, More, Pulled
 from kvstore.cluster.replication.reconfigure import (
     change,
@@ -39,20 +38,14 @@ from kvstore.cluster.replication.reconfigure import (
     is_ready,
     next_config,
 )
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Primary, Slot
+from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.cluster.replication.throttle import Throttle
 from kvstore.cluster.replication.transfer import on_fetch, on_gap, on_more
+from kvstore.cluster.scheduling.handovers import Handovers
 from kvstore.cluster.scheduling.incoming_copies import IncomingCopies
 from kvstore.cluster.scheduling.surplus import Surpluses
 from kvstore.cluster.scheduling.waves import Waves
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.replication.slot_config import SlotConfig
-    from kvstore.cluster.replication.throttle import Throttle
-    from kvstore.cluster.scheduling.handovers import Handovers
 
 FIRST_CHECK_SLOTS = 512
 """Number of slots that are checked as soon as the owners change; the others follow within one

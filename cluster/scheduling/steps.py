@@ -1,7 +1,5 @@
 """The interface of background work that can be divided into steps of any length."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 WHOLE_STEP_MS: Final = 50

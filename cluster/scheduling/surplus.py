@@ -6,15 +6,9 @@ the next walk continues where the last one stopped. Slots whose own config alrea
 node have a separate limit, because for them the answer is almost certainly yes.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.messages import Surplus
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
+from kvstore.cluster.replication.slot import Slot
 
 ASKED_MAX = 1_024
 """Maximum number of surplus slots of each kind that a node asks about in one walk. Dropping that

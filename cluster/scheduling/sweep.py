@@ -11,32 +11,24 @@ is checked again a second later, and only one that has made no progress has miss
 with a full disk is left alone, unless a commit waits for it (`replication.space`).
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING
 
-from kvstore.cluster.ballot import NO_POSITION, Position
+from kvstore.cluster.ballot import NO_POSITION, NodeId, Position
 from kvstore.cluster.replication.candidate import leader_with_quorum, send_establish
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.messages import Gap
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.resending import SEND_AGAIN_MS
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.slow_nodes import Standing
 from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.transfer import on_gap
+from kvstore.cluster.scheduling.catching_up import CatchingUp
+from kvstore.cluster.scheduling.handovers import Handovers
 from kvstore.cluster.scheduling.succession import should_replace_slow_primary
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.scheduling.catching_up import CatchingUp
-    from kvstore.cluster.scheduling.handovers import Handovers
-    from kvstore.cluster.scheduling.takeovers import Takeovers
+from kvstore.cluster.scheduling.takeovers import Takeovers
 
 LAGGARD_INTERVAL_MS = 1_000
 """A peer that is behind and makes no progress for this time gets Establish again (R9)."""

@@ -11,8 +11,6 @@ could lose data. Their size does not matter either. A copy is sent page by page,
 each slot is on its way.
 """
 
-from __future__ import annotations
-
 SLOTS_UNDER_LOAD_MAX = 12
 """Maximum number of slots in a wave while users send requests. Together they take one step in a few
 ms."""

@@ -17,19 +17,13 @@ machine with several nodes is down and fewer machines than copies are left. Thes
 each slot already, and a second copy on the same machine could fill its disk.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
-from kvstore.cluster.topology.document import ACTIVE, LEAVING, Topology, TopologyError
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.topology.document import ACTIVE, LEAVING, Node, Topology, TopologyError
 from kvstore.cluster.topology.owners import is_spread_by_machine
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Node
 
 NODES_MIN: Final = 4
 """Minimum cluster size for replacing a dead node. In a cluster of three, each node holds every

@@ -5,9 +5,7 @@ kept in the order of their ids. Bytes from outside are validated here, once; all
 that a `Topology` is valid.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 
@@ -20,9 +18,6 @@ from kvstore.cluster.topology.document import (
     check_topology,
 )
 from kvstore.cluster.topology.owners import assign_owners, check_owners
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _DECODER = msgspec.msgpack.Decoder(Topology)
 _ENCODER = msgspec.msgpack.Encoder()

@@ -9,24 +9,18 @@ The operator's choice is a record of its own in the system slot, because release
 topology with an unknown field. Choosing three has the same effect as not choosing.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
+from collections.abc import Mapping
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import REPLICAS_DEFAULT
 from kvstore.cluster.topology.changes import Replicate, apply_change
-from kvstore.cluster.topology.document import LEAVING
+from kvstore.cluster.topology.document import LEAVING, Topology
 from kvstore.cluster.topology.owners import owners_of
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Topology
 
 MARGIN: Final = 1.25
 """A disk must hold its share times this. Filled to the reserve, it would refuse all writes."""

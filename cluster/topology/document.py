@@ -19,10 +19,9 @@ The ``state`` of a node says what is planned for it:
 ===========  ==========================================================
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
@@ -44,9 +43,6 @@ from kvstore.cluster.limits import (
 )
 from kvstore.cluster.placement.ring import Seat
 from kvstore.cluster.topology.machines import machine_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 ACTIVE = "active"
 LEAVING = "leaving"

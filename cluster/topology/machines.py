@@ -5,8 +5,6 @@ under different names count as different machines, and so do containers with add
 Only zones can tell placement about those.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from ipaddress import IPv6Address
 from typing import Final

@@ -16,21 +16,16 @@ Otherwise changes ignore machines too, so that a join or a failure never moves m
 share of the data, until the operator asks for `changes.ByMachine`.
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.placement.assign import place
+from kvstore.cluster.placement.ring import Seat
 from kvstore.cluster.placement.spread import Spread
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.placement.ring import Seat
-    from kvstore.cluster.topology.document import Node, Topology
+from kvstore.cluster.topology.document import Node, Topology
 
 
 def assign_owners(topology: Topology, *, by_machine: bool = True) -> Topology:

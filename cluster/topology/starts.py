@@ -17,8 +17,6 @@ lacks. A node that went down before that mark knows nothing newer than the copy,
 tell it. That is why marks go on without writes: the copy may lack only writes that came later.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 STARTS_MAX = 100

@@ -12,17 +12,10 @@ along a chain of waits the priority never rises, and where it stays the same the
 A coordination that holds no lock cannot be part of a cycle, and may always wait.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from kvstore.cluster.replication.locks import NO_PRIORITY
+from kvstore.cluster.replication.coordinations import Coordination
+from kvstore.cluster.replication.locks import NO_PRIORITY, HeldIntent, Priority
 from kvstore.cluster.replication.slot import Call
 from kvstore.cluster.replication.steps import Lock
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.coordinations import Coordination
-    from kvstore.cluster.replication.locks import HeldIntent, Priority
 
 
 def priority_of(subject: Lock | Coordination) -> Priority:

@@ -11,14 +11,13 @@ the coordination was aborted (presumed abort). Two things make that answer true:
 A finished decision costs no operation of its own in a busy slot: the next one overwrites it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from kvstore.cluster.replication.coordinations import Phase
+from kvstore.cluster.operations import Result
+from kvstore.cluster.replication.changes import Change
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.coordinations import Coordination, Home, Phase
 from kvstore.cluster.replication.quorum import is_quorum
-from kvstore.cluster.replication.slot import PendingAnswer
-from kvstore.cluster.replication.steps import Finish
+from kvstore.cluster.replication.slot import Call, PendingAnswer
+from kvstore.cluster.replication.steps import Finish, Finished, Inquire
 from kvstore.cluster.replication.transaction_records import (
     DECISIONS,
     Decision,
@@ -26,15 +25,7 @@ from kvstore.cluster.replication.transaction_records import (
     free_key,
 )
 from kvstore.cluster.replication.writes import next_version, propose
-
-if TYPE_CHECKING:
-    from kvstore.cluster.operations import Result
-    from kvstore.cluster.replication.changes import Change
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.coordinations import Coordination, Home
-    from kvstore.cluster.replication.slot import Call
-    from kvstore.cluster.replication.steps import Finished, Inquire
-    from kvstore.cluster.transactions.delivery import Delivery
+from kvstore.cluster.transactions.delivery import Delivery
 
 FINISH_AGAIN_MS = 100
 """Interval at which an unacknowledged `Finish` is resent."""

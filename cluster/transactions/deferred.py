@@ -7,14 +7,9 @@ timer. That saves a third of the fsyncs of a transfer.
 The intent and its locks remain meanwhile. To all other rules, this is only a late message.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.locks import SlotLocks
-    from kvstore.cluster.replication.messages import Step
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.locks import SlotLocks
+from kvstore.cluster.replication.messages import Step
 
 
 class DeferredFinishes:

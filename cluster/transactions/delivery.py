@@ -9,8 +9,6 @@ so it also sends the steps that end a transaction through another node.
 Nothing here is reliable. A step that finds no primary is dropped, and its sender repeats it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING
 

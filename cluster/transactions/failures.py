@@ -3,8 +3,6 @@
 Each failure names the key and the slot that is the cause. That is often not the slot of the call.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.old_forms import LARGE_BATCH_TEXT, TOO_MANY_TRANSACTIONS

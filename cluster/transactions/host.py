@@ -1,16 +1,12 @@
 """What transactions need from the `SlotTable`, which is in a higher layer."""
 
-from __future__ import annotations
+from collections.abc import Iterable
+from typing import Protocol
 
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.reads import Reads
-    from kvstore.cluster.replication.slot import Call, Slot
-    from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.reads import Reads
+from kvstore.cluster.replication.slot import Call, Slot
+from kvstore.cluster.replication.store import Damage
 
 
 class Repairs(Protocol):

@@ -7,21 +7,14 @@ A pause is no lock. It is not stored, confirmed or repeated, and it ends by a ti
 or ends early, the validation may fail. The result of a validation that succeeds is always right.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import PAUSE_MS_MAX
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.replication.locks import PausedKeys
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.locks import PausedKeys, SlotLocks
 from kvstore.cluster.replication.speeds import TRANSACTION_STEPS
 from kvstore.cluster.replication.steps import Pause, Resume
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.locks import SlotLocks
-    from kvstore.cluster.transactions.delivery import Delivery
+from kvstore.cluster.transactions.delivery import Delivery
 
 
 class Pauses:

@@ -10,8 +10,6 @@ Waiters are looked at in the order of their arrival whenever an obstacle has gon
 another obstacle keeps its place and its deadline.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.limits import LOCK_WAIT_MS_MAX

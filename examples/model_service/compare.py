@@ -1,7 +1,5 @@
 """Compare the optimizers: loss and accuracy after each epoch, as a plot and as numbers."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Conversations with the service through the `openai` package, each answer of which is noted."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

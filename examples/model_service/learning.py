@@ -1,7 +1,5 @@
 """The optimizers, and an epoch of training."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Any engine that loads such a folder can serve it, so nothing here is special to this example.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch

@@ -1,7 +1,5 @@
 """Python processes that end with this one, and can be killed like a machine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -9,8 +9,6 @@ changed an answer.
 A busy machine only takes longer. If a process fails, the run ends and says which one.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -10,8 +10,6 @@ A job that starts again, or loses a worker, goes on from its newest complete che
 current revision, training begins with what that one knows.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

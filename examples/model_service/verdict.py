@@ -1,7 +1,5 @@
 """Judges the answers of a run: which outcomes the faults explain, and which fail the run."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import TYPE_CHECKING
 

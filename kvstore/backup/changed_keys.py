@@ -4,8 +4,6 @@ A point can change millions of keys. A temporary SQLite database sorts them in b
 holds them until the whole point has been read without an error.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 

@@ -5,18 +5,13 @@ snapshot. So a key that was written many times is read once, and the cost does n
 size of the store. `kvstore.node.snapshot_changes` is the server side.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.backup.nodes import SnapshotLost
+from kvstore.backup.nodes import MarkedSnapshot, Nodes, SnapshotLost
 from kvstore.cluster.records import unpack_version
 from kvstore.wire.protocol import LISTED_SLOTS_MAX, READ_KEYS_MAX, LogRange
-
-if TYPE_CHECKING:
-    from kvstore.backup.nodes import MarkedSnapshot, Nodes
 
 DELETED: Final = b""
 """The record of a deleted key."""

@@ -1,7 +1,5 @@
 """The options of a restore."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

@@ -10,17 +10,18 @@ What a token may not read counts as a conflict. The backup's queues and Redis da
 only if the store has such keys too, or if the restored prefix may select just a part of one.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from hashlib import file_digest, sha256
 from itertools import filterfalse, islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kvstore.backup.choice import Choice, Mode
 from kvstore.backup.fences import counter_of
+from kvstore.backup.folders.protocol import BackupFolder
 from kvstore.backup.formats.slots import end_of
 from kvstore.backup.formats.values import value_file_name
 from kvstore.backup.protection import permanent_keys, read_records
+from kvstore.backup.reader import Reader
 from kvstore.backup.redis_keys import (
     Layout,
     database_of,
@@ -28,7 +29,8 @@ from kvstore.backup.redis_keys import (
     layout_of,
     within_partition,
 )
-from kvstore.client.lowlevel import refuse, run_flow, shown, text_key
+from kvstore.client import Client, ClientCore
+from kvstore.client.lowlevel import Flow, refuse, run_flow, shown, text_key
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.operations import Code, Failed, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
@@ -36,14 +38,6 @@ from kvstore.cluster.records import decode_record, expires_at_ms, is_expired, is
 from kvstore.common.recipe_keys import JOB_KEY, LAST, QUEUES
 from kvstore.common.redis_keys import DATABASES_MAX, HEAD, REDIS, heads_prefix, prefix_of
 from kvstore.errors import CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.backup.reader import Reader
-    from kvstore.client import Client, ClientCore
-    from kvstore.client.lowlevel import Flow
 
 
 class Conflict(NamedTuple):

@@ -8,22 +8,17 @@ As in an opened point, a key exists if it has a record that has not expired at t
 a key can also expire without any row, or return if a clock was set back.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from kvstore.backup.formats.deltas import Delta
+from kvstore.backup.formats.encoding import Row
 from kvstore.backup.formats.values import as_in_store
 from kvstore.cluster.records import FLAGS_AT, RECORD_HEAD_BYTES, expires_at_ms, is_manifest
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from kvstore.backup.formats.deltas import Delta
-    from kvstore.backup.formats.encoding import Row
 
 KEYS_MAX: Final = 2_000_000
 """Limit on the keys in the range. Each takes about 170 bytes, and more with an expiry time."""

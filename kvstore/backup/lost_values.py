@@ -1,15 +1,11 @@
 """The error for large values that cannot be backed up, because a part is lost or damaged."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from kvstore.client.lowlevel import shown, text_key
 from kvstore.errors import CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 KEYS_NAMED_MAX: Final = 20
 COMMAND_CHARS_MAX: Final = 1_200

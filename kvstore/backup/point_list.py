@@ -5,23 +5,18 @@ sorted externally: in runs that fit into memory, which are then merged. Each poi
 fixed size whose bytes sort like the point. Long lists keep their records in a temporary file.
 """
 
-from __future__ import annotations
-
 import heapq
 import tempfile
 import threading
 import weakref
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, groupby, islice
 from struct import Struct
-from typing import IO, TYPE_CHECKING, Final, overload
+from typing import IO, Final, overload
 
 from kvstore.backup.formats.deltas import Point
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 RUN_POINTS: Final = 8_192
 """This many points are sorted in memory, and a list of fewer needs no file."""

@@ -9,31 +9,24 @@ A lock is a key that expires, and that has the name of a recipe's lock. A lease 
 so it is recognised by its fencing token, which the backup has in the same slot.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.backup.choice import Mode
+from kvstore.backup.choice import Choice, Mode
 from kvstore.backup.folders.cluster import ClusterFolder
+from kvstore.backup.folders.protocol import BackupFolder
 from kvstore.backup.formats.slots import end_of
+from kvstore.backup.reader import Reader
 from kvstore.backup.redis_keys import is_part_of_collection
-from kvstore.client.lowlevel import cluster_id_of, refuse, run_flow, shown
+from kvstore.client import Client, ClientCore
+from kvstore.client.lowlevel import Flow, cluster_id_of, refuse, run_flow, shown
 from kvstore.cluster.operations import Absent, Code, Failed, Found, Get
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import expires_at_ms
 from kvstore.common.recipe_keys import FENCES, JOB_KEY, LOCK_KEY, is_counter, lock_key_of
 from kvstore.common.redis_keys import REDIS
 from kvstore.errors import CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from kvstore.backup.choice import Choice
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.backup.reader import Reader
-    from kvstore.client import Client, ClientCore
-    from kvstore.client.lowlevel import Flow
 
 _SLOTS_CACHED: Final = 8
 

@@ -11,12 +11,11 @@ A backup that was taken during a large write has that write's draft. If the writ
 since, the draft must not return: a gateway would remove the pages that it names.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec import DecodeError, msgpack
 
+from kvstore.client import Client
 from kvstore.cluster.records import decode_record, is_manifest
 from kvstore.common.redis_keys import (
     DATABASE_PREFIX,
@@ -33,9 +32,6 @@ from kvstore.common.redis_keys import (
     decode_head,
     main_tag_of,
 )
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
 
 
 class Layout(NamedTuple):

@@ -4,23 +4,17 @@ The caller must lock the folder. Otherwise the files of a backup in progress wou
 because no metadata refers to them yet.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kvstore.backup.catalog import Catalog, find_backups
 from kvstore.backup.folders.names import ENDING, PIECES, is_generated
-from kvstore.backup.folders.protocol import data_files, read_ahead
+from kvstore.backup.folders.protocol import BackupFolder, data_files, read_ahead
+from kvstore.backup.formats.metadata import Backup, SlotFile
 from kvstore.backup.formats.slots import files_of
 from kvstore.errors import CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.backup.formats.metadata import Backup, SlotFile
 
 
 class Retention(NamedTuple):

@@ -1,7 +1,5 @@
 """`kvstore certs`: manage a cluster's private certificate authority and its certificates."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -5,16 +5,15 @@ that does not answer has dashes in its row. ``-o json`` is for programs: it has 
 milliseconds where the table has human-readable units.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
 from struct import unpack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
 import click
@@ -43,13 +42,9 @@ from kvstore.client.address import parse_url
 from kvstore.common.shared_directory import SCHEME as DIRECTORY_SCHEME
 from kvstore.common.units import counted, human_bytes, human_time
 from kvstore.errors import BadRequest, Unavailable
+from kvstore.node.status.cluster_report import ClusterReport, MachineRow, NodeRow
 from kvstore.node.status.status_records import SlotStatus
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.node.status.cluster_report import ClusterReport, MachineRow, NodeRow
-    from kvstore.wire.protocol import Routes
+from kvstore.wire.protocol import Routes
 
 WATCH_INTERVAL_S: Final = 1.0
 WAIT_INTERVAL_S: Final = 0.2

@@ -1,19 +1,13 @@
 """The question that a command asks before it destroys data. It always names the cluster."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import click
 
+from kvstore.client import Client
 from kvstore.common.shared_directory import LocalAddress
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.client import Client
 
 
 def confirm(question: str, target: str, *, refusal: str) -> bool:

@@ -1,7 +1,5 @@
 """Colours and live displays, in which text cannot send escape codes (`kvstore.common.terminal`)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TextIO
 
 from rich.console import Console

@@ -12,8 +12,6 @@ to do.
 The limits are round figures, each with its reason beside the constant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
@@ -21,9 +19,10 @@ import statistics
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
+from typing import Final, Literal, NamedTuple, cast
 
 import click
 
@@ -39,18 +38,14 @@ from kvstore.client.address import parse_url
 from kvstore.client.transport.dialling import dial_async
 from kvstore.common.units import human_bytes
 from kvstore.errors import SetupError, Unavailable, system_reason
+from kvstore.node.status.cluster_report import ClusterReport, NodeRow
 from kvstore.security.expiry import days_until
 from kvstore.security.tls import client_context
 from kvstore.storage.installed import why_no_engine
 from kvstore.system.files import sync_file
 from kvstore.system.paths import exists
 from kvstore.system.resources import PLAIN_BUILD, disk_usage, open_files_limits, python_build
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.node.status.cluster_report import ClusterReport, NodeRow
-    from kvstore.wire.protocol import Routes
+from kvstore.wire.protocol import Routes
 
 State = Literal["ok", "advice", "warn", "bad"]
 

@@ -5,21 +5,17 @@ The gateway's URL does not show that: a node with ``--certs --insecure`` has TLS
 everybody. Therefore the nodes are asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from kvstore.client.address import Target
 from kvstore.client.exchange import NotSent, Send
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.errors import SetupError
 from kvstore.wire.protocol import RouteQuery, Routes
-
-if TYPE_CHECKING:
-    from kvstore.client.address import Target
 
 _RETRY_S: Final = 1.0
 

@@ -1,13 +1,9 @@
 """Additions to click's help pages: examples, and options under several headings."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import click
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 
 class Command(click.Command):

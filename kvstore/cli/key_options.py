@@ -4,17 +4,13 @@ Users repeat them to select more, but click keeps only the last. And a script pa
 if its variable is unset, so a command that changes keys refuses that.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from datetime import date, time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class KeyOption(click.Option):

@@ -6,14 +6,13 @@ operator confirms. Slots that have a quorum are not touched. If the command is i
 it again completes the recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import textwrap
 from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import click
 
@@ -24,18 +23,13 @@ from kvstore.cli.output import ExitStatus, cluster_options
 from kvstore.client.address import parse_url
 from kvstore.client.exchange import Broken, NotSent, Send
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.held_copies import Rescue
 from kvstore.cluster.replication.survivors import plan_rescues
 from kvstore.common.units import counted
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.node.status.diagnosis.wording import join_names
-from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.held_copies import Rescue
-    from kvstore.wire.protocol import RouteNode, Routes, Survivor
+from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply, RouteNode, Routes, Survivor
 
 RESCUES_AT_ONCE: Final = 64
 """Number of slots recovered per request, which blocks the node for some tens of milliseconds."""

@@ -1,7 +1,5 @@
 """Turn ``--machine HOST`` of `leave`, `rebalance` and `replace` into the nodes of that machine."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """`kvstore models`: the registry of trained models on the command line."""
 
-from __future__ import annotations
-
 import math
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,8 +1,7 @@
 """Slots that are moving between nodes, summed over the reports of their primaries."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import click
 
@@ -10,14 +9,10 @@ from kvstore.cli.admin import ask_nodes, report_of
 from kvstore.cli.output import print_columns, print_json
 from kvstore.common.units import counted, human_bytes
 from kvstore.errors import Unavailable
+from kvstore.node.status.cluster_report import NodeRow
 from kvstore.node.status.diagnosis.wording import join_names
 from kvstore.node.status.placement_records import MovesReport, MovesStatus, total_moves
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.node.status.cluster_report import NodeRow
-    from kvstore.wire.protocol import RouteNode
+from kvstore.wire.protocol import RouteNode
 
 
 class Moves(NamedTuple):

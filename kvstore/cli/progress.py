@@ -1,7 +1,5 @@
 """The progress display of long commands: a line of text, or a bar for keys, rows or bytes."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self

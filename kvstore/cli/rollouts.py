@@ -1,7 +1,5 @@
 """Helpers for the `kvstore models` commands that inspect or wait for a model's replicas."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """`kvstore models replicas`, `canary`, `limit` and `usage`: monitor and control model serving."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,20 +1,16 @@
 """Keys and values as text: in the arguments of commands, and in their output."""
 
-from __future__ import annotations
-
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from kvstore.cli.output import is_terminal
 from kvstore.client import LargeValue
+from kvstore.client.scanning import ScanPage
 from kvstore.common.units import human_bytes
 from kvstore.values.json import dump_json
-
-if TYPE_CHECKING:
-    from kvstore.client.scanning import ScanPage
 
 VALUE_SHOWN_MAX = 80
 """Maximum number of characters of a value that a table shows on a terminal."""

@@ -1,7 +1,5 @@
 """`kvstore tokens`: manage the tokens with which programs reach the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

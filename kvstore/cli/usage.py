@@ -1,14 +1,13 @@
 """`kvstore top` and `kvstore du`: what causes load, and what takes space."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
 import time
 from collections import deque
+from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from rich.live import Live
@@ -30,20 +29,28 @@ from kvstore.cli.text import key_argument, shown, write_line
 from kvstore.client import connect_async
 from kvstore.client.lowlevel import async_run_flow, run_flow
 from kvstore.client.scanning.walk import checked_prefix
-from kvstore.client.usage.load import ORDERS, Load, find_owners, sample_nodes
-from kvstore.client.usage.reports import GROUPS_MAX, ROWS_DEFAULT, ROWS_MAX, report_json
-from kvstore.client.usage.sizes import measure
+from kvstore.client.usage.load import (
+    ORDERS,
+    Load,
+    LoadReport,
+    Owners,
+    Rates,
+    Round,
+    find_owners,
+    sample_nodes,
+)
+from kvstore.client.usage.reports import (
+    GROUPS_MAX,
+    ROWS_DEFAULT,
+    ROWS_MAX,
+    MissingNode,
+    report_json,
+)
+from kvstore.client.usage.sizes import Size, SizeReport, measure
 from kvstore.common.tasks import start_awaited
 from kvstore.common.units import counted, human_bytes
 from kvstore.errors import Unavailable
 from kvstore.wire.samples import SAMPLE_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
-
-    from kvstore.client.usage.load import LoadReport, Owners, Rates, Round
-    from kvstore.client.usage.reports import MissingNode
-    from kvstore.client.usage.sizes import Size, SizeReport
 
 ROUNDS_DEFAULT: Final = 3
 """Seconds that the live table averages over, and that a report without --seconds covers."""

@@ -6,8 +6,6 @@ way. So `put` first reads the start of the old value. A pipe or a large file can
 fail whenever another client has written a value of the same type.
 """
 
-from __future__ import annotations
-
 import io
 import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,12 +1,10 @@
 """`kvstore watch`: print each change to the keys under a prefix, until Ctrl-C."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -14,13 +12,11 @@ from kvstore.cli.formats import entry_object
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import cluster_options, connect, output_option
 from kvstore.cli.text import key_argument, preview, shown, write_line
+from kvstore.client import Watch, WatchEvent
 from kvstore.client.scanning.walk import slots_named
 from kvstore.errors import BadRequest, CorruptValue, SetupError
 from kvstore.system.files import replacing
 from kvstore.values.json import dump_json
-
-if TYPE_CHECKING:
-    from kvstore.client import Watch, WatchEvent
 
 SAVE_INTERVAL_S: Final = 1.0
 """How often the position is written to the file of --resume."""

@@ -1,7 +1,5 @@
 """Conversion of numpy, pandas and `timedelta` arguments to plain Python numbers."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Final
 

@@ -4,24 +4,26 @@ A batch is always sent to the slot of its first key. If its keys are in several 
 the lowest one, which coordinates the commit (rule 22 of `protocol.md`), and smaller limits apply.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
 from kvstore.client.runs import REQUEST_BYTES_SOFT_MAX, operation_bytes
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX
-from kvstore.cluster.operations import Atomic, Check, Incr, transaction_bytes
+from kvstore.cluster.operations import (
+    Atomic,
+    Check,
+    Delete,
+    Done,
+    Incr,
+    Put,
+    PutManifest,
+    transaction_bytes,
+)
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import VERSION_OF_NONE
 from kvstore.errors import BadRequest, ValueTooLarge
 from kvstore.values.codec import version_to_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from kvstore.cluster.operations import Delete, Done, Put, PutManifest
 
 
 def atomic(writes: Iterable[Put | Delete], conditions: Mapping[bytes, bytes], what: str) -> Atomic:

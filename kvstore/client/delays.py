@@ -6,14 +6,10 @@ delays, such as a failover, are normal and are not logged. A client may have a t
 watches that are delayed by the same fault, so they share one rate limit.
 """
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 log = logging.getLogger(__name__)
 

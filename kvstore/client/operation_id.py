@@ -11,8 +11,6 @@ keys as written too. So a shared id ends with `OF_MANY`. `kvstore.client.flows.p
 for the outcome of the whole group, and no other operation accepts such an id.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ patched in place with the core and the driver of a substitute client. Its origin
 all calls meanwhile, because open files still refer to that driver.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary

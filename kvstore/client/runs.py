@@ -5,22 +5,16 @@ A *run* holds the operations that one request carries to one node. The id of an 
 operations that must be sent again become smaller runs.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.reasons import Reason
 from kvstore.client.routing import NOBODY
 from kvstore.cluster.large_values import PART_BYTES, PARTS
 from kvstore.cluster.limits import FRAME_BYTES_MAX, REQUEST_OPERATIONS_MAX
-from kvstore.cluster.operations import READS, Atomic, Failed, Get, Operation, Put, Scan
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.operations import Check
+from kvstore.cluster.operations import READS, Atomic, Check, Failed, Get, Operation, Put, Scan
 
 REQUEST_BYTES_SOFT_MAX: Final = FRAME_BYTES_MAX // 2
 """Maximum size of an atomic batch, in bytes. Such a batch cannot be split into requests."""

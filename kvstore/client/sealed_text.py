@@ -3,8 +3,6 @@
 Scan cursors and watch tokens use this encoding. The checksum detects a damaged string.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import blake2b
 from typing import Final

@@ -3,26 +3,19 @@
 A file that does not fit is left to the caller, who opens it in the usual way.
 """
 
-from __future__ import annotations
-
 import io
 import os
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.large_values.files import ValueReader, bytes_of
 from kvstore.client.many import find_many
-from kvstore.client.outcomes import entry_of
+from kvstore.client.outcomes import Key, entry_of
+from kvstore.client.sync import Client
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import KVError, PartialFailure
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from kvstore.client.outcomes import Key
-    from kvstore.client.sync import Client
-
 
 GROUP_BYTES: Final = PART_BYTES
 """The intended size of a group: what one put may have to move within its timeout too."""

@@ -7,21 +7,14 @@ the slot. If that position is older than the slot's key log, the slot says so, a
 begins again with a newer ``seen``.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from random import Random
+from typing import Final
 
-from kvstore.cluster.operations import Code, Failed, Stale
-from kvstore.wire.protocol import Request
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from random import Random
-
-    from kvstore.cluster.operations import Operation, Result
-    from kvstore.wire.protocol import Response
+from kvstore.cluster.operations import Code, Failed, Operation, Result, Stale
+from kvstore.wire.protocol import Request, Response
 
 PAUSE_S: Final = 0.1
 """Pause between attempts, in seconds, before jitter is applied."""

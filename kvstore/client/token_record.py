@@ -1,11 +1,10 @@
 """The cluster's access tokens in the system slot: read by every node, changed by administrators."""
 
-from __future__ import annotations
-
 import random
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,12 +18,7 @@ from kvstore.cluster.topology.system_slot import TOKENS_KEY
 from kvstore.errors import AuthError, OutcomeUnknown, Unavailable
 from kvstore.security.tokens import TokenList, decode_tokens, encode_tokens
 from kvstore.system.clock import monotonic
-from kvstore.wire.protocol import Response
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from kvstore.wire.protocol import Request
+from kvstore.wire.protocol import Request, Response
 
 
 class StoredTokens(NamedTuple):

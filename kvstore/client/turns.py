@@ -8,21 +8,16 @@ The read and the release share an operation id, whose client id belongs to this 
 late release never ends the turn of another task or thread of the same client.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.client.exchange import Exchange
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import Exchange, Flow, Send
 from kvstore.cluster.operations import ABSENT, Absent, Atomic, Check, Found, Get
 from kvstore.cluster.records import VERSION_OF_NONE, record_version
 from kvstore.wire.protocol import Request
-
-if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow, Send
 
 RELEASE_S_MAX: Final = 0.1
 """Timeout of a release. If it fails, the next caller only waits until the turn has expired."""

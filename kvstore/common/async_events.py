@@ -1,7 +1,5 @@
 """An event for asyncio tasks, with the two methods of `events.Signal`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

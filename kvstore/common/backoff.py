@@ -1,7 +1,5 @@
 """Exponential backoff: the delay before a retry grows with each failure, up to a maximum."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _EXPONENT_MAX: Final = 64

@@ -1,7 +1,5 @@
 """An event for threads. `async_events` has one with the same two methods for asyncio tasks."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 

@@ -6,18 +6,14 @@ a busy server, which has few iterations a second. So each iteration starts as ma
 `BUDGET_S`. Their cost is measured, because it varies tenfold with the keys and OpenSSL's settings.
 """
 
-from __future__ import annotations
-
 import asyncio
+import socket
 import ssl
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.system.sockets import has_left
-
-if TYPE_CHECKING:
-    import socket
 
 BUDGET_S: Final = 0.03
 """CPU time for the handshakes that begin in one iteration of the event loop."""

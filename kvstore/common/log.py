@@ -4,8 +4,6 @@ Inside a user's program (`kvstore.open`) that program decides what happens to th
 library; by default Python shows only warnings and errors. A node process calls `configure_logging`.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any, Final

@@ -5,8 +5,6 @@ have only the revision's id there. So the id ends with a digest of the model's n
 begins with random digits, which name the folders of copies.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -3,8 +3,6 @@
 Also tells URLs from paths, for the names of stores and backup folders.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from enum import Enum

@@ -12,8 +12,6 @@ All keys of a queue begin with ``queue:{NAME}:``, and so share a slot. These bel
 ===============  ==================================================================================
 """
 
-from __future__ import annotations
-
 import re
 from itertools import count
 from typing import Final

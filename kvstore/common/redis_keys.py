@@ -30,8 +30,6 @@ Expiry is the time to live of the head, and deleting a key deletes only its head
 lets the garbage collection find the pages that are left (`kvstore.redis.execution.garbage`).
 """
 
-from __future__ import annotations
-
 import re
 from binascii import crc_hqx
 from typing import Any, Final, NamedTuple

@@ -4,16 +4,12 @@
 address of a cluster also begins with ``kv://``, so a path that looks like one is not written to.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from kvstore.common.setting_values import PORT_DEFAULT, ip_address
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 PREFIX: Final = "kv://"
 SHORT_PREFIX: Final = "kv:"

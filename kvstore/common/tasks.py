@@ -16,16 +16,11 @@ can treat some of them as fatal, as a node does (`kvstore.node.tasks`). A cancel
 failure. The loop refers to its tasks only weakly, so the caller must keep the returned task.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
-
+from typing import Any, Final
 
 RESTART_DELAY_S: Final = 1.0
 """Delay before work that has failed starts again."""

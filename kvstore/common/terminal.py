@@ -8,8 +8,6 @@ Code that needs escape codes of its own, for colours or progress bars, writes to
 must pass all other text through `escaped`. The log and `kvstore.cli.console` do that.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import sys

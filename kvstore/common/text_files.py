@@ -4,8 +4,6 @@
 guess would store wrong letters, so any other file is refused.
 """
 
-from __future__ import annotations
-
 import json
 
 

@@ -1,13 +1,8 @@
 """Runs a blocking call on a thread, so that the caller can stop waiting for it."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Thread
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def on_daemon_thread[T](work: Callable[[], T], name: str) -> Future[T]:

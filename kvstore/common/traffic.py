@@ -7,8 +7,6 @@ The values of labels come from fixed sets (entry points, operations, outcomes, r
 a request, so that no client can make the node use more and more memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from typing import Final

@@ -1,7 +1,5 @@
 """Human-readable formatting of counts, sizes and durations."""
 
-from __future__ import annotations
-
 
 def counted(count: int, singular: str, plural: str = "", *, commas: bool = True) -> str:
     """Format a count with the words that must agree with it. The default plural adds an "s".

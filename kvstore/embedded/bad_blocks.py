@@ -8,19 +8,13 @@ A rebuild that would lose data is refused, and the store opens as it is. That re
 because the bad block stays, and each further attempt could read the whole store again.
 """
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
 from kvstore.storage.datadir import BAD_BLOCK, DataDir
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
 
 log = get_logger("kvstore.embedded")
 

@@ -4,27 +4,21 @@ Both are writes, which only a slot's primary may make. So the store runs for a m
 ports. The directory of one node among several cannot run alone, and stays as it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from kvstore.cluster.replication.key_log import decode_entry
 from kvstore.cluster.scheduling.erasure import is_old_delete
+from kvstore.cluster.topology.document import Topology
 from kvstore.common.tasks import start_awaited
 from kvstore.embedded.lifecycle import NAME, START_TIMEOUT_S, EmbeddedNode
 from kvstore.node.recovery import stored_key_log_age_ms, stored_topology
-from kvstore.storage.engine import EngineCorruption, Table
+from kvstore.storage.engine import Engine, EngineCorruption, Table
 from kvstore.storage.keyspace import log_prefix
 from kvstore.storage.opening import read_store
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.storage.engine import Engine
 
 _POLL_S: Final = 0.01
 

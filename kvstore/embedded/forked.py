@@ -7,13 +7,12 @@ connection is a socket pair, of which the child sends one end over a control soc
 when that control socket is closed, so also when the child is killed.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import weakref
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from pathlib import Path
+from typing import Any, Final, Self
 
 from kvstore.client.transport.connecting import reraise_signal_timeout
 from kvstore.client.transport.sockets import SocketTransport
@@ -33,9 +32,6 @@ from kvstore.common.shared_directory import (
 from kvstore.errors import ClientClosed, SetupError
 from kvstore.system.files import make_directory
 from kvstore.system.forks import in_child
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 FORKED: Final = (
     "an embedded store belongs to the process that opened it: a forked child cannot use it (open "

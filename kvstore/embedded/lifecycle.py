@@ -8,8 +8,6 @@ Here the process belongs to the user's program, so only the store ends: from the
 written or acknowledged, and every call says why.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

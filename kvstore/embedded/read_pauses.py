@@ -10,8 +10,6 @@ sleeps briefly, at most twice in a millisecond:
 A program with one thread never pauses. Pauses affect only speed, so they need no lock.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

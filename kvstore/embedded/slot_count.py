@@ -4,11 +4,9 @@ Another process may create the store first, and a running owner may be of a rele
 setting. So the number is compared after the store is open, with the number that the store reports.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from copy import copy
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT
 from kvstore.client.core import ClientCore
@@ -16,13 +14,8 @@ from kvstore.client.driver import Driver
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.common.log import get_logger
 from kvstore.common.setting_values import parse_slot_count
-from kvstore.common.shared_directory import CONNECT_S, SharedAddress
+from kvstore.common.shared_directory import CONNECT_S, LocalAddress, SharedAddress
 from kvstore.errors import BadRequest, Unavailable
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.common.shared_directory import LocalAddress
 
 
 def check_slot_count(slot_count: int | None) -> int | None:

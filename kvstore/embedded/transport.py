@@ -5,20 +5,21 @@ the log on disk and all answers are the same as in a cluster. Gets and pages of 
 not need that thread (`Reads.read_alone`, `scan.page_alone`).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Any, Final
 
 from kvstore.client import InProcessTransport
-from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
+from kvstore.client.exchange import Arrival, Broken, Listen, NotSent, Reply, Send, TimedOut
 from kvstore.client.transport.epochs import ConnectionEpoch
-from kvstore.cluster.operations import Get, Scan, Write, results_of
+from kvstore.client.transport.stream_links import StreamLinks
+from kvstore.cluster.operations import Get, Operation, Result, Scan, Write, results_of
 from kvstore.embedded.bad_blocks import open_or_rebuild
 from kvstore.embedded.forked import PICKLED
 from kvstore.embedded.lifecycle import EmbeddedNode
@@ -28,15 +29,6 @@ from kvstore.node.routing.write_throttle import describe_backlog
 from kvstore.node.tasks import report_fault
 from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import Request
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-    from typing import Any
-
-    from kvstore.client.exchange import Arrival, Listen, Reply
-    from kvstore.client.transport.stream_links import StreamLinks
-    from kvstore.cluster.operations import Operation, Result
 
 CLOSED: Final = "the store was closed"
 

@@ -5,8 +5,6 @@ are decoded at once as one operation can have. A body that may have more is only
 operations, and the caller decodes and packs one after the other.
 """
 
-from __future__ import annotations
-
 from codecs import BOM_UTF8
 from typing import Annotated, Any, Final
 

@@ -17,18 +17,14 @@ the exception: if it has a condition that is not supported, it is refused with 5
 could overwrite another client's change.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.errors import BadRequest
 from kvstore.http.problems import ProblemError
 from kvstore.values.codec import version_from_text, version_to_text
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
 
 WRITE_CONDITIONS: Final = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 """The condition headers that protect a write."""

@@ -5,18 +5,17 @@ files of this package. They load nothing from other sites, and a header forbids 
 so.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import time
 from contextlib import suppress
 from functools import cache
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
+from aiohttp import web
 from aiohttp_sse import EventSourceResponse
 
 from kvstore.http.access import CALLER, is_still_admitted
@@ -25,12 +24,8 @@ from kvstore.http.frontpage import FRONT_PAGE
 from kvstore.http.messages import Answer
 from kvstore.http.overview import INTERVAL_S
 from kvstore.http.problems import ProblemError
+from kvstore.http.settings import HttpSettings
 from kvstore.http.watching import head_of_stream
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-    from kvstore.http.settings import HttpSettings
 
 _FOLDER: Final = Path(__file__).parent / "ui"
 _TYPES: Final = {

@@ -7,8 +7,6 @@ MessagePack if `Accept` prefers that. In the record, the type of the MessagePack
 apart: bytes are raw.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The page at `/` for clients other than browsers: links to the read-only endpoints."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _LINKS: Final = (

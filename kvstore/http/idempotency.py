@@ -11,8 +11,6 @@ and learn its outcome. Such an id belongs to that one write, which may have happ
 may use this id or the numbers after it, and a refusal leaves the outcome unknown.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from hashlib import blake2b

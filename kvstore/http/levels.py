@@ -3,18 +3,11 @@
 `listing` reads the page. This module has what differs: the parameter, and the response body.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from kvstore.client.scanning.levels import checked_separator
+from kvstore.client.scanning.levels import LevelWalk, checked_separator
 from kvstore.errors import BadRequest
 from kvstore.http.forms import dump
 from kvstore.http.problems import ProblemError
-
-if TYPE_CHECKING:
-    from kvstore.client.scanning.levels import LevelWalk
-    from kvstore.http.targets import Query
+from kvstore.http.targets import Query
 
 
 def separator_of(query: Query, *, values: bool, reverse: bool) -> bytes:

@@ -4,8 +4,6 @@ Most handlers return an `Answer`, whose body is in memory, and which is sent in 
 responses use aiohttp's classes.
 """
 
-from __future__ import annotations
-
 import time
 from email.utils import formatdate
 from functools import lru_cache

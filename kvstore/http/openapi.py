@@ -6,8 +6,6 @@ structs that show a node and its cluster are added here: msgspec derives them, s
 and fails on any status, parameter, limit or kind of problem that is missing there.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 from typing import Any, Final

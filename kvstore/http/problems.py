@@ -12,22 +12,16 @@ is a 504 again, because the write may have happened. If a client uses its own `I
 this node cannot know about earlier attempts.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.client.core import Unsettled
+from kvstore.client.core import Outcome, Unsettled
 from kvstore.cluster.operations import Code, Conflict, Failed
 from kvstore.http.messages import Answer
 from kvstore.values.codec import version_to_text
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.client.core import Outcome
 
 PROBLEM_TYPE: Final = "application/problem+json"
 

@@ -14,22 +14,16 @@ if the queue stops moving, all slots are probed. Those that do not answer are *s
   Shortly before its deadline it runs anyway, and its reads of silent slots fail at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.tasks import start_logged
+from kvstore.http.cluster_client import ClusterClient
 from kvstore.http.problems import ProblemError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
-
-    from kvstore.http.cluster_client import ClusterClient
-
 
 STALL_S: Final = 0.25
 """If requests wait, and no reservation has begun for this long, the slots are probed."""

@@ -11,21 +11,17 @@ The file takes at most half of the space that is free above the disk's reserve. 
 written, the bytes stay in memory: a full disk must not stop downloads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil
 import tempfile
 from collections import deque
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
-from typing import IO, TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
+from pathlib import Path
+from typing import IO, Final
 
 BLOCK_BYTES: Final = 131_072
 """Size of a block of the file."""

@@ -11,16 +11,12 @@ In the query ``+`` is a space, as in every form encoder (WHATWG URL,
 twice is an error: a mistyped ``tll=60`` must not store a value for ever.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from kvstore.http.problems import ProblemError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 KV_PREFIX: Final = "/v1/kv/"
 """The path before a key. The rest of the path is the key, percent-encoded."""

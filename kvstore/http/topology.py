@@ -5,10 +5,9 @@ by their ``type``. Repeating a change does no harm. A change that is not possibl
 409 and the reason, and changes nothing. A plan takes the same body and changes nothing.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -17,14 +16,9 @@ from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.http.access import CALLER
 from kvstore.http.bodies import read_body
 from kvstore.http.context import Call, Route, json_answer
+from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
 from kvstore.node.status.placement_records import OperatorChange, PlannedChange
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.http.messages import Answer
-
 
 CHANGE_BYTES_MAX: Final = 65_536
 

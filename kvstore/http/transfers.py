@@ -8,17 +8,13 @@ A step never waits for an HTTP client, so a stalled client blocks no other. A st
 when it leaves the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.large_values.uploads import WINDOW_PARTS
 from kvstore.cluster.large_values import PART_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PARTS_MAX: Final = 2 * WINDOW_PARTS
 """Two full windows keep a node busy. A part needs up to six times its size in memory."""

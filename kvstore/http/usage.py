@@ -1,7 +1,5 @@
 """The reports of `kvstore top` and `kvstore du` over HTTP, which the dashboard shows as bars."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.client.usage.load import Load, find_owners

@@ -21,12 +21,11 @@ A "reset" among the changes has ``slots``: forget the keys of these slots, their
 follows. A "corrupt" one has a ``detail`` that names its key: the stored value cannot be decoded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from aiohttp import web
 from aiohttp_sse import EventSourceResponse
 
 from kvstore.errors import BadRequest, KVError
@@ -37,9 +36,6 @@ from kvstore.http.problems import ProblemError
 from kvstore.http.shared_watch import Reader
 from kvstore.system.sockets import unsent_bytes
 from kvstore.values.json import dump_json
-
-if TYPE_CHECKING:
-    from aiohttp import web
 
 PING_S: Final = 10.0
 """Seconds between keep-alive comments, which keep proxies from closing the connection and let both

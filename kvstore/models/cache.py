@@ -4,27 +4,23 @@ All processes of a machine share the cache, even if they use different clusters.
 reads a copy for a long time *holds* it: a shared lock (`HeldCopy`) prevents its eviction.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from kvstore.common.setting_values import user_path
 from kvstore.errors import BadRequest
 from kvstore.models.folders import Filled, Folder, list_of, read_list
+from kvstore.models.index import Revision
 from kvstore.system.file_locks import folder_lock
 from kvstore.system.files import cache_folder
 from kvstore.system.paths import exists
 from kvstore.system.resources import disk_usage
-
-if TYPE_CHECKING:
-    from kvstore.models.index import Revision
 
 _COPY: Final = re.compile(r"[0-9]+-[0-9a-f]{8}")
 _STAGING_FOLDER: Final = re.compile(rf"\.({_COPY.pattern})\.ringkv\..+")

@@ -8,8 +8,6 @@ Each line has one check::
 All other fields, such as ``max_tokens``, go to the engine.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -3,25 +3,18 @@
 The blocking registry is generated from the asyncio code, with `Job` for `AsyncJob`, and so on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import sys
 import threading
 from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
-from kvstore.client import ValueReader
+from kvstore.client import Entry, ValueReader
 from kvstore.common.tasks import start_awaited
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-
-    from kvstore.client import Entry
-
 
 _JOB_WAIT_S: Final = 0.1
 """Time to wait for a transfer after Ctrl-C. It is short, because the network may be down."""

@@ -9,8 +9,6 @@ the user and stay. A folder with such files, or one that cannot be swapped (a mo
 working directory), is updated file by file.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import glob
@@ -21,9 +19,10 @@ import stat
 import sys
 import unicodedata
 import uuid
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -39,9 +38,6 @@ from kvstore.system.files import (
 )
 from kvstore.system.paths import exists, is_dir, is_file
 from kvstore.system.resources import disk_usage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 _INNER_MANIFEST: Final = ".ringkv"
 """The name of the manifest inside a folder, for when it cannot be written beside the folder."""

@@ -8,20 +8,16 @@ An upload is in `uploads` until it becomes a revision. `garbage` lists removed r
 abandoned uploads. Their files are deleted once no process uses them.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Collection, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from kvstore.common.names import plain_name
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.recipes import LeaseLost
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
 
 EARLIER_MAX: Final = 100
 """Maximum number of previously current revisions that are remembered for `rollback`."""

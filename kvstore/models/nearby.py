@@ -4,21 +4,16 @@ There is no index of these files. They are split as a publisher would split them
 only if it has the right SHA-256. So the files may be damaged, changed or deleted at any time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.models.parts import Part, cut, read_span
 from kvstore.system.paths import is_file
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    Place = tuple[Path, range]
+type Place = tuple[Path, range]
 
 
 class Nearby:

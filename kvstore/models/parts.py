@@ -6,21 +6,17 @@ and long tensors, are cut every `PART_BYTES_MAX`. The cuts depend on the file al
 can cut the files that it has, and find the same parts as the publisher.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import pairwise
-from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, Final
+from typing import Annotated, Any, BinaryIO, Final
 
 import msgspec
 
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.models.safetensors import SUFFIX, header_bytes, tensor_places
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PART_BYTES_MAX: Final = 8 * 1_048_576
 

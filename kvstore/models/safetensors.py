@@ -5,8 +5,6 @@ the offsets of each tensor, and the tensors (https://github.com/huggingface/safe
 model has several such files, and an index in JSON that says in which one each tensor is.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -10,25 +10,20 @@ A file that is replaced by a rename after it was opened is still read whole, so 
 Files in the store follow the same rules, with their version in place of size and modification time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import BinaryIO, Final
 
 from kvstore.client import ValueReader
 from kvstore.errors import BadRequest
+from kvstore.models.files import Source
 from kvstore.models.stored import StoredFile
 from kvstore.models.weights import HEAD_BYTES, may_be_weights
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.models.files import Source
 
 log = logging.getLogger(__name__)
 

@@ -6,14 +6,13 @@ as the index of a format that was not downloaded. So a gap is refused only if no
 can be loaded in its place.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import re
 from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.errors import BadRequest
 from kvstore.models.checks import CHECKS_FILE, parse_checks
@@ -24,12 +23,8 @@ from kvstore.models.safetensors import (
     shard_names,
     tensor_places,
 )
+from kvstore.models.snapshot import Snapshot
 from kvstore.models.weights import has_weights_suffix
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.models.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 

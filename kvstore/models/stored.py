@@ -4,18 +4,13 @@ The code that checks and cuts files is blocking, and the asyncio registry runs i
 both classes here have blocking methods, and `AsyncStore` passes each call to the client's loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Coroutine
+from typing import Any, NamedTuple
 
+from kvstore.client import AsyncClient, AsyncValueReader, Client, ValueReader
 from kvstore.models.concurrency import RawFile
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from kvstore.client import AsyncClient, AsyncValueReader, Client, ValueReader
 
 
 class Store:

@@ -4,8 +4,6 @@
 formats, so a binary file counts as weights unless its name is that of a log.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Final

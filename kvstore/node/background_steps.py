@@ -8,17 +8,11 @@ when the budget is spent. A step's length is proportional to the interval that i
 - An idle node takes one long step when its timer fires, and so needs no further wake-up.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from kvstore.cluster.scheduling.steps import WHOLE_STEP_MS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.scheduling.steps import SteppedWork
+from kvstore.cluster.scheduling.steps import WHOLE_STEP_MS, SteppedWork
 
 INTERVAL_MS: Final = 5
 

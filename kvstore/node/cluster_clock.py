@@ -4,22 +4,17 @@
 without peers, such as an embedded store, uses its own clock, and any thread may read that.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Container
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.clock_vote import ClockVote
 from kvstore.cluster.operations import CLOCKS, Code, Failed
+from kvstore.cluster.topology.document import Topology
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.common.log import get_logger
 from kvstore.common.units import human_time
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.clock import Clock
+from kvstore.node.clock import Clock
 
 log = get_logger(__name__)
 

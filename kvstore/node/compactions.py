@@ -4,22 +4,16 @@ The erasure removes deleted keys from the key logs (`cluster.scheduling.erasure`
 files are rewritten nevertheless, because the operator may need the space.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.storage.engine import CompactionStatus
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.scheduling.erasure import Erasure
-    from kvstore.node.tasks import Tasks
-    from kvstore.storage.engine import Engine
-    from kvstore.storage.tick_store import TickStore
+from kvstore.cluster.scheduling.erasure import Erasure
+from kvstore.node.tasks import Tasks
+from kvstore.storage.engine import CompactionStatus, Engine
+from kvstore.storage.tick_store import TickStore
 
 POLL_S: Final = 0.05
 

@@ -9,24 +9,18 @@ small messages behind it. The links detect that (`ports.peers`). From then on, c
 address ask for a small TCP segment size, which applies in both directions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from kvstore.client.transport.dialling import dial_async
 from kvstore.common.setting_values import split_address
 from kvstore.errors import system_reason
 from kvstore.security.identity import NODE_NAME, common_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.security.tls import Credentials
-
+from kvstore.security.tls import Credentials
 
 SMALL_SEGMENT_BYTES: Final = 1_024
 """TCP segment size for paths that drop large packets.

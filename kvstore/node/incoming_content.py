@@ -16,30 +16,29 @@ same peer for the same slot wait too, because a gap would have to be repaired (R
 messages are passed on at once.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.large_values import PARTS
 from kvstore.cluster.records import RECORD_HEAD_BYTES
-from kvstore.cluster.replication.messages import Accept, Chunk, Install, Malformed, Pulled
+from kvstore.cluster.replication.changes import Change
+from kvstore.cluster.replication.messages import (
+    Accept,
+    Chunk,
+    Install,
+    Malformed,
+    Pulled,
+    SlotMessage,
+)
 from kvstore.common.log import get_logger
-from kvstore.node.tasks import background
-from kvstore.storage.engine import EngineError, EngineSyncError
+from kvstore.node.tasks import Offload, background
+from kvstore.storage.engine import EngineError, EngineSyncError, Files
+from kvstore.storage.tick_store import TickStore
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.changes import Change
-    from kvstore.cluster.replication.messages import SlotMessage
-    from kvstore.node.tasks import Offload
-    from kvstore.storage.engine import Files
-    from kvstore.storage.tick_store import TickStore
-
-    Receive = Callable[[NodeId, list[SlotMessage]], None]
+type Receive = Callable[[NodeId, list[SlotMessage]], None]
 
 log = get_logger(__name__)
 

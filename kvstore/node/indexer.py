@@ -8,20 +8,15 @@ The build yields to everything else. It pauses while the disk is nearly full, wh
 behind, and after it has waited for the disk.
 """
 
-from __future__ import annotations
-
 from math import inf
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from kvstore.common.log import get_logger
+from kvstore.node.dependencies import Dependencies
 from kvstore.storage.disk_backlog import THROTTLE_ABOVE_PERCENT
-from kvstore.storage.disk_space import MIB
+from kvstore.storage.disk_space import MIB, DiskSpace
 from kvstore.storage.engine import EngineError
 from kvstore.storage.ordered_index import IndexState
-
-if TYPE_CHECKING:
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.storage.disk_space import DiskSpace
 
 log = get_logger(__name__)
 

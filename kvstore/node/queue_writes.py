@@ -8,17 +8,12 @@ None of them adds a job. A *mark* is small and expires: a job's lease or pause, 
 attempts, or an idle worker's place in the line. A *dead letter* replaces a job that exists.
 """
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from kvstore.cluster.operations import Put
+from kvstore.cluster.operations import Put, Write
 from kvstore.cluster.replication.space import WorkerWrites
+from kvstore.cluster.replication.store import Store
 from kvstore.common.recipe_keys import DEAD_LETTER_KEY, JOB, MARK_KEY
-
-if TYPE_CHECKING:
-    from kvstore.cluster.operations import Write
-    from kvstore.cluster.replication.store import Store
 
 MARK_BYTES_MAX: Final = 4_096
 """Maximum value size of a worker's mark on a job. The largest mark is a pause, which holds 1,000

@@ -4,25 +4,18 @@ The topology on the disk is the newest that the node had. If there is one, this 
 joined a cluster, and never founds another. See rules 12, 16 and 17 of `protocol.md`.
 """
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.retention import MINUTES_DEFAULT
 from kvstore.cluster.replication.slot import SlotRow, decode_row
 from kvstore.cluster.topology.codec import decode_topology, encode_topology
+from kvstore.cluster.topology.document import Topology
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY, first_voters, founding_record
 from kvstore.storage import keyspace
-from kvstore.storage.engine import Table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.storage.engine import Engine
-    from kvstore.storage.group_commit import Commit
-    from kvstore.storage.tick_store import TickStore
+from kvstore.storage.engine import Engine, Table
+from kvstore.storage.group_commit import Commit
+from kvstore.storage.tick_store import TickStore
 
 
 def stored_topology(engine: Engine) -> Topology | None:

@@ -6,28 +6,23 @@ system slot goes on with the tokens that it knows. They are on its disk as well,
 them when it starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.system_slot import SystemSlot
 from kvstore.client.token_record import TokenRecord
 from kvstore.common.log import get_logger
 from kvstore.errors import KVError
+from kvstore.node.dependencies import Dependencies
+from kvstore.node.ports.port import Port
 from kvstore.security.expiry import WarningLog, token_warnings
+from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tokens import decode_tokens, encode_tokens
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.node.ports.port import Port
-    from kvstore.security.node_security import NodeSecurity
-    from kvstore.wire.protocol import Request, Response
+from kvstore.wire.protocol import Request, Response
 
 log = get_logger(__name__)
 

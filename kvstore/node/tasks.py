@@ -5,21 +5,16 @@ Any other error is logged, and the node keeps running. Work that can reach the c
 started here. Other work can use `kvstore.common.tasks` directly.
 """
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from traceback import walk_tb
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.common.tasks import RESTART_DELAY_S as RESTART_DELAY_S
 from kvstore.common.tasks import TaskSet, report, restarting, start_handled
 from kvstore.storage.engine import EngineError
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
 
 Offload = Callable[..., Awaitable[Any]]
 """``await offload(function, *arguments)`` runs a slow computation without blocking the event loop:

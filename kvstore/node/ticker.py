@@ -4,13 +4,9 @@ It fires twenty times a second while work is in progress, and otherwise once a s
 calls were a third of the cost of an idle process.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Final
 
 TICK_INTERVAL_S = 0.05
 REST_INTERVAL_S: Final = 1.0

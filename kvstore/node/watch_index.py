@@ -1,13 +1,8 @@
 """Finds the watches that a write concerns, without comparing its keys with every prefix."""
 
-from __future__ import annotations
+from collections.abc import Iterable
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.replication.changes import Change
+from kvstore.cluster.replication.changes import Change
 
 
 class WatchIndex[Watcher]:

@@ -1,7 +1,5 @@
 """The hook for PyInstaller, which finds it through the entry point ``pyinstaller40``."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -1,8 +1,6 @@
 # ruff: noqa: N999 - PyInstaller prescribes the name
 """Names the files and the lazily imported modules that PyInstaller cannot find by itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 _ENGINE_DEFAULTS = "storage/rocksdb_defaults"

@@ -1,7 +1,5 @@
 """The result of a rate limit check, and the calculation of the time to wait."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """A monotonic clock that includes system suspend, and deadlines based on it."""
 
-from __future__ import annotations
-
 import sys
 import time
 from math import inf

@@ -1,7 +1,5 @@
 """Errors that recipes raise in addition to those of the client."""
 
-from __future__ import annotations
-
 from kvstore.errors import KVError
 
 

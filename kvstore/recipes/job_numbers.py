@@ -9,25 +9,19 @@ committed by then, which numbers that were reserved in advance could not ensure.
 the number of its first job in that call, and those of all later jobs together, before it commits.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.client.lowlevel import refuse
+from kvstore.client.lowlevel import Attempt, Flow, refuse
 from kvstore.cluster.operations import Incr, Number
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.common.recipe_keys import DIGITS, JOB, LAST, TAKEN
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.values.codec import check_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.client.lowlevel import Attempt, Flow
 
 _STEP_MAX: Final = 2**24
 """Largest step between two job numbers. The 64-bit counter lasts for about 10**12 jobs."""

@@ -14,8 +14,6 @@ A late worker may finish its job with a plain `done`, because it has done the wo
 `done(tx=)` it may not, because the work was in a transaction that may not have committed.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

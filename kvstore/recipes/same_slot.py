@@ -1,22 +1,15 @@
 """Requests for several keys of one slot, for which the client has no method."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from kvstore.client import UNCONDITIONAL
-from kvstore.client.lowlevel import Upload, is_large, put_bytes, put_operation, refuse
+from kvstore.client import UNCONDITIONAL, ClientCore
+from kvstore.client.lowlevel import Flow, Upload, is_large, put_bytes, put_operation, refuse
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX
-from kvstore.cluster.operations import Atomic, Conflict, Done, Page, Scan
+from kvstore.cluster.operations import Atomic, Conflict, Delete, Done, Operation, Page, Put, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import VersionConflict
 from kvstore.values.codec import check_key, version_to_text
-
-if TYPE_CHECKING:
-    from kvstore.client import ClientCore
-    from kvstore.client.lowlevel import Flow
-    from kvstore.cluster.operations import Delete, Operation, Put
 
 
 def write_atomically(

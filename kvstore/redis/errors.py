@@ -1,11 +1,7 @@
 """Error replies for Redis clients. The first word of each message is its error code."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from asyncio import Future
+from asyncio import Future
+from typing import Final
 
 
 class RedisError(Exception):

@@ -5,13 +5,13 @@ client without a password reaches the cluster unauthenticated. So the nodes deci
 may do, and for how long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
+from collections.abc import Callable, Iterable
 from hashlib import sha1
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
+from kvstore.client.lowlevel import Target
 from kvstore.common.redis_keys import DATABASES_MAX, HEAD, main_tag_of, tag_of
 from kvstore.common.tasks import shielded, start_awaited, start_restarting
 from kvstore.errors import AuthError, KVError
@@ -23,11 +23,6 @@ from kvstore.redis.lua.process import Processes
 from kvstore.redis.storage.cursors import CACHED_BYTES_MAX, BoundedCache, Cursors
 from kvstore.redis.storage.key_counts import KeyCounts
 from kvstore.redis.storage.store import Store, unless_forbidden
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from kvstore.client.lowlevel import Target
 
 SCRIPTS_MAX: Final = 1_000
 

@@ -15,13 +15,13 @@ script's inputs are unchanged; otherwise the script runs again, in the end under
 lock (`Partition.write`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from kvstore.common.redis_keys import Node, PageId
 from kvstore.common.tasks import start_awaited
 from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
@@ -35,16 +35,11 @@ from kvstore.redis.lua.jobs import (
     Outcome,
     State,
 )
+from kvstore.redis.lua.process import Process, Processes
 from kvstore.redis.lua.script_state import Phase, ScriptState
 from kvstore.redis.protocol.replies import Encoded
 from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.transaction import UNKNOWN, CacheView, Transaction
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.common.redis_keys import Node, PageId
-    from kvstore.redis.lua.process import Process, Processes
 
 RUN_S_MAX: Final = 5.0
 """Time limit of one run."""

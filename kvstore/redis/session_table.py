@@ -1,13 +1,9 @@
 """The table of commands that a session carries out itself, outside of any transaction."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple
 
 from kvstore.redis.errors import RedisError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
 
 
 class SessionCommand(NamedTuple):

@@ -9,27 +9,21 @@ each reason, and all callers together get `REFUSALS_MAX` lines a minute. The nex
 refusals were left out before it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from logging.handlers import WatchedFileHandler
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
+from kvstore.security.access import Access
 from kvstore.system.files import HAS_OWNERS
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.security.access import Access
-
 
 log = get_logger(__name__)
 

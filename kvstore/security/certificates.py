@@ -18,12 +18,12 @@ Only this file needs the `cryptography` package: connections use the standard li
 node loads this file only to read its own certificate.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -44,10 +44,6 @@ from kvstore.security.identity import ADMIN_NAME, NODE_NAME, SERVICE_NAME
 from kvstore.security.trust import Trust
 from kvstore.system.files import make_directory, replacing
 from kvstore.system.paths import exists
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
 
 AUTHORITY_DAYS: Final = 3_650
 CERTIFICATE_DAYS: Final = 824

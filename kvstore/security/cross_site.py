@@ -10,16 +10,12 @@ A page can hide that a browser sends its request. So a server that only loopback
 second check for every caller. The nodes and the model gateway both use this.
 """
 
-from __future__ import annotations
-
 import socket
+from collections.abc import Collection, Iterable, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kvstore.common.setting_values import ip_address
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
 
 
 class Cors(NamedTuple):

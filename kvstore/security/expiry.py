@@ -4,8 +4,6 @@ The status, the log and `kvstore doctor` use the same messages. The alert rules 
 ``deploy/prometheus`` have the same thresholds.
 """
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,11 +1,7 @@
 """The common names of the certificates of nodes, administrators and services."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
+from typing import Any, Final
 
 NODE_NAME: Final = "kvstore-node"
 """The certificate common name of cluster members.

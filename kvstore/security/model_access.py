@@ -9,8 +9,6 @@ Nodes apply these rules, and not the registry, because the registry runs in the 
 The keys cannot be renamed to fit a prefix, because stored revisions have these keys.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, NamedTuple
 

@@ -10,20 +10,15 @@ neither               plain connections, every caller may do everything: for loo
 ====================  ==========================================================================
 """
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 from kvstore.security.audit import AuditLog
 from kvstore.security.expiry import days_until, token_warnings
 from kvstore.security.guard import Guard
 from kvstore.security.tls import Credentials
 from kvstore.security.trust import Trust
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 
 class NodeSecurity:

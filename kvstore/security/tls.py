@@ -6,8 +6,6 @@ context is never loaded a second time: it would keep the old authorities, and th
 beside the new one if their keys differ in type.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

@@ -8,20 +8,16 @@ All tokens of a cluster are one document in the system slot, changed by compare-
 topology. Every node with a certificate reads it once a second (`node.security_updates`).
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from kvstore.cluster.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 TOKENS_MAX: Final = 1_000
 PREFIXES_MAX: Final = 100

@@ -1,7 +1,5 @@
 """Which certificate authorities a node trusts, and which have signed its certificate."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

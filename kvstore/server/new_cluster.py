@@ -8,24 +8,16 @@ that the node deletes once it has a cluster. A setting would outlast the disk.
 A node that only its own machine can reach needs no such step. Several founders ask each other.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.common.setting_values import is_loopback, split_address
 from kvstore.errors import SetupError
 from kvstore.node.recovery import stored_topology
-from kvstore.server.settings import NEW_CLUSTER_VARIABLE
-from kvstore.storage.datadir import has_store, mark_new_cluster
+from kvstore.server.settings import NEW_CLUSTER_VARIABLE, NodeSettings
+from kvstore.storage.datadir import DataDir, has_store, mark_new_cluster
 from kvstore.storage.opening import read_store
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.server.settings import NodeSettings
-    from kvstore.storage.datadir import DataDir
 
 
 def allow_new_cluster(data_dir: Path) -> None:

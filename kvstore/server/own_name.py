@@ -4,8 +4,6 @@ Debian maps a machine's own name to 127.0.1.1. Local clients, and the further no
 ``--processes``, connect there. So a node that listens on one external address listens there too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

@@ -3,19 +3,15 @@
 Only the top level of a body is decoded. Its values stay bytes, and reach the engine unchanged.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Raw
 
 from kvstore.serving.problems import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 class Endpoint(NamedTuple):

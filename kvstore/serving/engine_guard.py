@@ -13,15 +13,12 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import psutil
 
 from kvstore.system.signals import KILL, signal_group
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 POLL_S = 2.0
 

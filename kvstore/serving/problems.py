@@ -1,7 +1,5 @@
 """Error responses in the formats of OpenAI's and Anthropic's APIs."""
 
-from __future__ import annotations
-
 import math
 from http import HTTPStatus
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Helpers for the main functions of both the replica and the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

@@ -19,8 +19,6 @@ Elsewhere:
 - ``model-trial:{MODEL}:...`` says which revisions have run or failed (`kvstore.models.aio.trials`).
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 from urllib.parse import urlsplit
 

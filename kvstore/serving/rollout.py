@@ -1,7 +1,5 @@
 """Read the progress of a rollout, for commands that show it or wait for it."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Final
 

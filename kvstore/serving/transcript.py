@@ -15,24 +15,18 @@ vLLM shuts down, it ends its open requests like complete answers, with status 20
 differs (`_is_aborted`).
 """
 
-from __future__ import annotations
-
 import json
 import re
+from collections.abc import Callable
 from enum import Enum, auto
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET
 
-from kvstore.serving.calls import BYTES_PER_TOKEN, RESPONSES, decode_fields, raw, response_id
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.serving.calls import Call
+from kvstore.serving.calls import BYTES_PER_TOKEN, RESPONSES, Call, decode_fields, raw, response_id
 
 DONE: Final = b"data: [DONE]\n\n"
 

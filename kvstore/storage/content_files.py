@@ -15,22 +15,17 @@ puts both together when it reads the row.
 A missing or damaged file makes the record fail its checksum, as any other damage does (R18).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.storage.engine import EngineError, EngineSyncError
+from kvstore.storage.pinned_directory import PinnedDirectory
 from kvstore.system.files import OPEN_FLAGS, release_pages, sync_file, sync_folder
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
-
-    from kvstore.storage.pinned_directory import PinnedDirectory
 
 FOLDER: Final = "content"
 

@@ -15,19 +15,15 @@ RocksDB frees the space of deleted records when it compacts, not when they are d
 full disk, `status.health` makes it compact sooner (`Engine.limit_waste`).
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.setting_values import DISK_RESERVE_BYTES_MAX
 from kvstore.system.resources import disk_usage
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MIB: Final = 1_048_576
 

@@ -10,8 +10,6 @@ disk blocks for the thread meanwhile. That may include idle time, so compare onl
 callback of the event loop. Only Linux counts blocks by thread; elsewhere the clock stands still.
 """
 
-from __future__ import annotations
-
 from time import perf_counter, thread_time
 from typing import Final
 

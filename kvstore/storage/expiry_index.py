@@ -15,20 +15,14 @@ A store of an older format has records that are not indexed. `ExpiryIndex.build`
 steps while the node serves, and stores with each step where the next one begins.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.records import EXPIRES, FLAGS_AT, RECORD_HEAD_BYTES, expires_at_ms
 from kvstore.storage import keyspace
-from kvstore.storage.engine import EngineCorruption, EngineError, Table
+from kvstore.storage.engine import Batch, Engine, EngineCorruption, EngineError, Table
 from kvstore.storage.keyspace import ABOVE_ALL, INDEXED_UP_TO, PREFIX_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from kvstore.storage.engine import Batch, Engine
 
 BUILD_ROWS: Final = 2_048
 BUILD_BYTES: Final = 2 * 1_048_576

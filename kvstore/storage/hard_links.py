@@ -6,15 +6,10 @@ its own version of such a file before it uses the file. (`rocksdict` rewrites it
 but always with the same content.)
 """
 
-from __future__ import annotations
-
 import shutil
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.system.files import replacing
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def is_shared(file: Path) -> bool:

@@ -9,15 +9,11 @@ RocksDB verifies the checksums when it opens a store. In Python that is slow, so
 only lengths and types, by which RocksDB finds the end of a file.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 BLOCK_BYTES: Final = 32_768
 HEADER_BYTES: Final = 7

@@ -12,9 +12,8 @@ and were not synced either, because each sync covers all logs.
 A log that is damaged in any other way is left as it is, and RocksDB refuses it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import BinaryIO
 
 from kvstore.storage.log_format import (
     BLOCK_BYTES,
@@ -24,10 +23,6 @@ from kvstore.storage.log_format import (
     is_intact,
     skip_padding,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-    from typing import BinaryIO
 
 
 def torn_logs(logs: list[Path], synced: dict[str, int]) -> dict[str, int]:

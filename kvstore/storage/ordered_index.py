@@ -26,15 +26,15 @@ The index is derived data. It is discarded in any doubt, and is never sent to an
 backup. `kvstore.node.indexer` decides when it is started, and takes its steps.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing
 from enum import Enum, auto
 from itertools import islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.storage.engine import EngineCorruption, EngineError, Table
+from kvstore.cluster.replication.store import KeyQuery, Prefix
+from kvstore.storage.engine import Batch, Engine, EngineCorruption, EngineError, Table
 from kvstore.storage.keyspace import (
     ABOVE_ALL,
     INDEX_DROPPED,
@@ -45,12 +45,6 @@ from kvstore.storage.keyspace import (
     PREFIX_BYTES,
     prefix_end,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from kvstore.cluster.replication.store import KeyQuery, Prefix
-    from kvstore.storage.engine import Batch, Engine
 
 ROWS_PER_SLOT_MAX: Final = 24
 """A page gives up after reading this many rows for each of its slots, because a seek in each slot

@@ -9,8 +9,6 @@ such path: there the caller must stop using the directory once `is_moved` is tru
 opens a directory nor moves one that has open files.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -5,18 +5,14 @@ the subdirectory ``i``, which is an ordinary data directory too. The supervisor 
 ``PROCESSES``, which the bootstrap script and the image's health check also read.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Annotated, Final
+from pathlib import Path
+from typing import Annotated, Final
 
 import msgspec
 
 from kvstore.storage.datadir import DataDirError, has_store
 from kvstore.system.files import replacing
 from kvstore.system.paths import matching
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _RECORD: Final = "PROCESSES"
 

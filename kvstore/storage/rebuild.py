@@ -14,24 +14,24 @@ copy, the rebuild is refused. The indexes are not copied: the node builds them a
 The old store is only read. `DataDir.replace_store` puts the new one in its place, and keeps it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing, suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.cluster.ballot import Ballot
+from kvstore.cluster.ballot import Ballot, NodeId
 from kvstore.cluster.records import RECORD_HEAD_BYTES
 from kvstore.cluster.replication.key_log import LogEntry, encode_entry
-from kvstore.cluster.replication.slot import decode_row, encode_row
+from kvstore.cluster.replication.slot import SlotRow, decode_row, encode_row
 from kvstore.common.units import human_bytes
 from kvstore.errors import SetupError
 from kvstore.storage import keyspace
 from kvstore.storage.content_files import FOLDER
+from kvstore.storage.datadir import DataDir
 from kvstore.storage.engine import (
     EngineCorruption,
     EngineError,
@@ -47,13 +47,6 @@ from kvstore.storage.store_check import check_store
 from kvstore.system.files import sync_file, sync_folder
 from kvstore.system.paths import exists, is_file
 from kvstore.system.resources import disk_usage
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot import SlotRow
-    from kvstore.storage.datadir import DataDir
 
 BATCH_BYTES: Final = 1_048_576
 

@@ -9,19 +9,15 @@ edit begins with the counters that are read here. The lists of table files after
 The source is ``VersionEdit::EncodeTo`` in RocksDB's ``db/version_edit.cc``.
 """
 
-from __future__ import annotations
-
 import io
 import re
+from collections.abc import Iterator
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from kvstore.storage.log_format import content_of, records
 from kvstore.system.paths import exists
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 MANIFEST_NAME: Final = re.compile(r"MANIFEST-([0-9]+)")
 

@@ -15,11 +15,10 @@ were not synced either, and are dropped too, so the store keeps a prefix of its 
 The check only reads. Damage that RocksDB notices, such as a wrong checksum, is left to RocksDB.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from kvstore.storage.engine import EngineCorruption
 from kvstore.storage.log_format import (
@@ -32,14 +31,14 @@ from kvstore.storage.log_format import (
     skip_padding,
 )
 from kvstore.storage.log_tail import torn_logs
-from kvstore.storage.rocksdb_manifest import MANIFEST_NAME, current_manifest, read_manifest
+from kvstore.storage.rocksdb_manifest import (
+    MANIFEST_NAME,
+    Manifest,
+    current_manifest,
+    read_manifest,
+)
 from kvstore.storage.synced_mark import log_number, synced_sizes
 from kvstore.system.paths import exists
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.storage.rocksdb_manifest import Manifest
 
 TABLE_NAME: Final = re.compile(r"([0-9]+)\.sst")
 _OPTIONS_NAME: Final = re.compile(r"OPTIONS-([0-9]+)")

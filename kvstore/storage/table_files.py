@@ -1,7 +1,5 @@
 """Lists the files of a RocksDB table, and chooses the key ranges in which they are compacted."""
 
-from __future__ import annotations
-
 import re
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -9,8 +9,6 @@ time-machine 2 patches `time.monotonic` in C, for all instances, but not `time.p
 is the same clock.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from importlib.machinery import BuiltinImporter, ModuleSpec
 from importlib.util import module_from_spec

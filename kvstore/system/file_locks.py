@@ -8,8 +8,6 @@ The library `filelock` takes the same locks. It is not used because it installs 
 hook, which slows down the user's whole program.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

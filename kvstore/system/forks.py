@@ -8,17 +8,13 @@ A program that forks in C, such as uWSGI, runs no hooks. Therefore each call of 
 either, so all such children draw the same numbers from `random`: use `random.SystemRandom`.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakMethod
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _functions: Final[list[Callable[[], None]]] = []
 _methods: Final[dict[object, WeakMethod[Any]]] = {}

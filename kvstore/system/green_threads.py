@@ -1,13 +1,8 @@
 """Blocking system calls in programs whose threads gevent has replaced with greenlets."""
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def call_on_native_thread[T](function: Callable[[], T]) -> T:

@@ -4,8 +4,6 @@
 then look as if it had never been there.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from fnmatch import fnmatchcase

@@ -6,8 +6,6 @@ beside a thread that computes it takes a switch interval (5 ms) to get the GIL b
 library's ``getentropy`` is called directly where it exists.
 """
 
-from __future__ import annotations
-
 import os
 
 try:

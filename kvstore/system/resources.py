@@ -1,16 +1,11 @@
 """What a process can use: open files, CPUs, disk space, and its build of Python."""
 
-from __future__ import annotations
-
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
+from typing import Final
 
 PLAIN_BUILD: Final = " built without optimisations"
 

@@ -1,7 +1,5 @@
 """Sending and handling signals, and their substitutes on Windows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

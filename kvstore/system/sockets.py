@@ -1,7 +1,5 @@
 """Socket options and the state of TCP connections, on every system."""
 
-from __future__ import annotations
-
 import errno
 import math
 import socket

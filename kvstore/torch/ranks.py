@@ -3,18 +3,14 @@
 An exception in one process is raised in all of them. Otherwise the others would wait forever.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 def own_rank() -> int:

@@ -8,16 +8,18 @@ All keys expire. The record's TTL is several times the heartbeat timeout after w
 as dead, and at least a minute. The other keys expire after a day.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from torch.distributed import Store
-from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous import (
+    RendezvousConnectionError,
+    RendezvousHandler,
+    RendezvousParameters,
+)
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     RendezvousBackend,
     create_handler,
@@ -26,9 +28,6 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
 from kvstore.client import UNCONDITIONAL, Client, connect
 from kvstore.common.backoff import backoff_s
 from kvstore.errors import KVError, VersionConflict
-
-if TYPE_CHECKING:
-    from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
 
 STATE_TTL_S_MIN: Final = 60.0
 STATE_TTL_FACTOR: Final = 4

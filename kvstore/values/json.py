@@ -16,23 +16,19 @@ was written. Input is checked strictly: numbers must fit (64-bit integers, finit
 may occur once in an object, and NaN is not JSON. A wrong guess would silently change data.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import codecs
 import json
 import math
 from collections import Counter
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgpack
 
 from kvstore.errors import BadRequest, CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _TAGS: Final = ("$bytes", "$datetime", "$float", "$ext", "$map")
 _FLOATS: Final = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}

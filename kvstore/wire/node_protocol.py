@@ -3,8 +3,6 @@
 They stand apart from `protocol` so that a client imports nothing of the replication protocol.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Annotated
 

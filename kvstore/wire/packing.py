@@ -11,18 +11,21 @@ sample. Full copies of slots are not compressed, nor are messages that share a t
 there are many, and compressing them took a third of the time that users had to wait.
 """
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.limits import FRAME_BYTES_MAX
-from kvstore.cluster.replication.messages import Chunk, Establish, Gap, Install, Promise, Pulled
+from kvstore.cluster.replication.messages import (
+    Chunk,
+    Establish,
+    Gap,
+    Install,
+    Promise,
+    Pulled,
+    SlotMessage,
+)
 from kvstore.wire.frames import LENGTH_BYTES, FrameError, encode_frame
 from kvstore.wire.node_protocol import MESSAGES_MAX, Packed, SlotMessages, decode_frame
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.messages import SlotMessage
 
 BULK: Final = frozenset((Establish, Gap, Install, Promise, Pulled))
 

@@ -8,8 +8,6 @@ Releases up to 0.12 do not name themselves, and accept every caller. So the call
 `Welcome` too.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.wire.protocol import Hello, Release, Welcome

@@ -3,8 +3,6 @@
 It travels as MessagePack in `Report.document`, in answer to a `ReportQuery` with ``sample`` set.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

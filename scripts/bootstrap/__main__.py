@@ -1,7 +1,5 @@
 """Run ``bootstrap_cluster.sh``."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,23 +1,16 @@
 """Act as the cluster's administrator: with `kvstore` on this machine, and its certificate."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.system.paths import exists
 from scripts.bootstrap.machines import MachineError
-from scripts.bootstrap.options import shown
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from scripts.bootstrap.options import Node, Options
+from scripts.bootstrap.options import Node, Options, shown
 
 
 class Administrator:

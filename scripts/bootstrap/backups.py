@@ -5,23 +5,19 @@ for the machine that takes over when the first one is replaced or leaves. It has
 folder, and the names of its ``AWS_*`` variables, but not their values.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import Final, TypedDict
 
 from kvstore.system.paths import exists, is_file
+from scripts.bootstrap.administrator import Administrator
+from scripts.bootstrap.install_node import BackupKind
 from scripts.bootstrap.machines import MachineError
+from scripts.bootstrap.options import Node, Options
 from scripts.bootstrap.remembered import write_private
-
-if TYPE_CHECKING:
-    from scripts.bootstrap.administrator import Administrator
-    from scripts.bootstrap.install_node import BackupKind
-    from scripts.bootstrap.options import Node, Options
-    from scripts.bootstrap.services import Services
+from scripts.bootstrap.services import Services
 
 BACKUP_FOLDER: Final = "/var/backups/ringkv"
 BUCKET_VARIABLES: Final = (

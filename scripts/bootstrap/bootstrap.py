@@ -1,15 +1,15 @@
 """Start a cluster, change it, and say how to use it."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil
 import time
+from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from kvstore.system.paths import exists, is_dir
 from scripts.bootstrap.administrator import Administrator
@@ -32,10 +32,6 @@ from scripts.bootstrap.processes import Processes
 from scripts.bootstrap.readiness import NodeEnded, Readiness
 from scripts.bootstrap.remembered import remember
 from scripts.bootstrap.services import Services
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
 
 WOULD_BE: Final = {
     "started": "would be started",

@@ -7,18 +7,12 @@ therefore starts all nodes afresh. Their data directories stay as they are.
 A DIR that has a list of hosts, but no such file, records a cluster. The script then founds none.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from kvstore.system.paths import exists
-from scripts.bootstrap.options import node_at, serve_option
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from scripts.bootstrap.options import Node, Options
+from scripts.bootstrap.options import Node, Options, node_at, serve_option
 
 _FILE: Final = "founding.json"
 

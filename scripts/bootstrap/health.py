@@ -1,22 +1,17 @@
 """Ask the nodes over HTTP how they are, with nothing but Python's own library."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import urllib.error
 import urllib.request
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from kvstore.system.paths import exists
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from scripts.bootstrap.options import Node
+from scripts.bootstrap.options import Node
 
 READY: Final = "200"
 NO_ANSWER: Final = "no answer"

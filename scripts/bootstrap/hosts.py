@@ -5,18 +5,14 @@ last, for the time when all nodes are off. A "-" before a host means that its no
 other machine gets its name, because the certificate would not fit.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from kvstore.system.paths import exists
 from scripts.bootstrap.host_files import read_hosts
 from scripts.bootstrap.options import Node, UsageError, node_at
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
 
 _DEFAULT_HOSTS: Final = ("127.0.0.1:7401:8401", "127.0.0.1:7402:8402", "127.0.0.1:7403:8403")
 

@@ -11,8 +11,6 @@ The folder has ``plan.json`` (see `Plan`), the certificate's files in ``certs``,
 and, unless the machine has this release, ``requirements.lock`` and ``packages``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pwd
@@ -24,11 +22,9 @@ import sys
 import tempfile
 import time
 import tomllib
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, NotRequired, TypedDict
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any, Final, Literal, NotRequired, TypedDict
 
 USER: Final = "ringkv"
 SETTINGS: Final = Path("/etc/ringkv")

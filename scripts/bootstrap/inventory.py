@@ -5,18 +5,14 @@ group. Without the option all machines become nodes, but only if the inventory d
 into separate groups. A plain list of hosts is an inventory without groups.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import combinations
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from scripts.bootstrap.options import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _IMPLICIT_GROUPS: Final = ("all", "ungrouped")
 _OWN_GROUPS: Final = ("ringkv", "kvstore")

@@ -4,21 +4,13 @@ Debian maps a machine's own name to 127.0.1.1, where no other machine reaches it
 listens on the address that its name has elsewhere, and not on all interfaces: one may be public.
 """
 
-from __future__ import annotations
-
 import socket
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
 
-from scripts.bootstrap.machines import MachineError, complain
-from scripts.bootstrap.options import is_ip_address
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from scripts.bootstrap.machines import Machines
-    from scripts.bootstrap.options import Node
+from scripts.bootstrap.machines import MachineError, Machines, complain
+from scripts.bootstrap.options import Node, is_ip_address
 
 
 def listening_host(node: Node, nodes: Sequence[Node], machines: Machines) -> str:

@@ -1,19 +1,14 @@
 """Run programs on the nodes' machines: directly for loopback hosts, through ssh for others."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess
 import sys
 import textwrap
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.errors import hide_tokens
-from scripts.bootstrap.options import shown
-
-if TYPE_CHECKING:
-    from scripts.bootstrap.options import Node, Options
+from scripts.bootstrap.options import Node, Options, shown
 
 _BEGIN: Final = "ringkv-output-begins"
 """Printed before a command runs. What comes earlier is from the login, such as a greeting."""

@@ -4,19 +4,14 @@ Prometheus runs with this folder as it is. An existing Prometheus needs the fold
 parts of its ``prometheus.yml``.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
+from scripts.bootstrap.options import Node
 from scripts.bootstrap.packages import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from scripts.bootstrap.options import Node
 
 RULES: Final = ROOT / "deploy" / "prometheus" / "ringkv-rules.yml"
 

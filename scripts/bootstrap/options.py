@@ -1,7 +1,5 @@
 """The options of ``bootstrap_cluster.sh``."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

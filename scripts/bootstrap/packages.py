@@ -4,8 +4,6 @@ This machine downloads them, so the others need no access to a package index. Th
 DIR/packages, one folder for each kind of machine.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,21 +1,15 @@
 """What follows from ``-- --processes N``: further nodes, their ports, and the number of slots."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import combinations
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.setting_values import AUTO_PROCESSES_MAX, auto_processes
 from kvstore.system.resources import usable_cpus
 from scripts.bootstrap.machines import Machines
-from scripts.bootstrap.options import UsageError, serve_option
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from scripts.bootstrap.options import Node, Options
+from scripts.bootstrap.options import Node, Options, UsageError, serve_option
 
 SLOT_COUNTS: Final = (256, 1_024, 4_096, 16_384)
 """The choices of docs/operate/placement.md. The first is the default of a node."""

@@ -4,22 +4,16 @@ On its own host, a node has its data in DIR/nK, its log in DIR/nK.log, and its p
 DIR/nK.pid.
 """
 
-from __future__ import annotations
-
 import base64
 import shlex
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
 from scripts.bootstrap.listening import listening_host
 from scripts.bootstrap.lost_data import HAS_STORE, SET_ASIDE
-from scripts.bootstrap.options import command_readings, serve_option, shown
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from scripts.bootstrap.machines import Machines
-    from scripts.bootstrap.options import Node, Options, Setup
+from scripts.bootstrap.machines import Machines
+from scripts.bootstrap.options import Node, Options, Setup, command_readings, serve_option, shown
 
 RUNS: Final = """
 # Is the process in the pid file still this node? Process ids are reused, so the command line must

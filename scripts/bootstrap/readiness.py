@@ -1,25 +1,18 @@
 """Wait until all processes serve; name those that do not, and say what to do about them."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 import time
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
-from typing import TYPE_CHECKING
 
-from scripts.bootstrap.health import NO_ANSWER, NOT_A_MEMBER, READY
+from scripts.bootstrap.health import NO_ANSWER, NOT_A_MEMBER, READY, Health
 from scripts.bootstrap.machines import MachineError, complain
+from scripts.bootstrap.options import Node
 from scripts.bootstrap.process_counts import serving
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from scripts.bootstrap.health import Health
-    from scripts.bootstrap.options import Node
-    from scripts.bootstrap.processes import Processes
-    from scripts.bootstrap.services import Services
+from scripts.bootstrap.processes import Processes
+from scripts.bootstrap.services import Services
 
 
 class NodeEnded(MachineError):

@@ -9,17 +9,13 @@ needs at every start, and a new machine should get too. It changes an existing `
 the run that gives it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from kvstore.system.paths import exists, is_dir
 from scripts.bootstrap.options import Options, UsageError, field_of, shown
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _FILE: Final = "options.json"
 _KEPT: Final = (

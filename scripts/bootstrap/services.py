@@ -8,17 +8,16 @@ ready, and are rolled back if it ends before that. So a wrong setting reaches on
 most, and does not stay there.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import shlex
 import tempfile
 import tomllib
 import zipfile
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from kvstore.common.setting_values import parse_bool
 from kvstore.system.paths import exists
@@ -32,15 +31,9 @@ from scripts.bootstrap.install_node import (
     read_environment,
 )
 from scripts.bootstrap.lost_data import HAS_STORE, SET_ASIDE
-from scripts.bootstrap.machines import MachineError
-from scripts.bootstrap.options import Setup, UsageError
+from scripts.bootstrap.machines import MachineError, Machines
+from scripts.bootstrap.options import Node, Options, Setup, UsageError
 from scripts.bootstrap.packages import LOCK, ROOT, Kind, Packages
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from scripts.bootstrap.machines import Machines
-    from scripts.bootstrap.options import Node, Options
 
 _AS_ROOT: Final = """
 root=; [ "$(id -u)" = 0 ] || root="sudo -n"

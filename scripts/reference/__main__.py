@@ -1,20 +1,16 @@
 """Write the reference pages, or with ``--check`` fail if one is out of date."""
 
-from __future__ import annotations
-
 import gc
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
 from scripts.reference import CHECKOUT, commands, errors, interface, metrics, ring, settings
 from scripts.reference.markdown import link_manual, with_markdown
 from scripts.reference.subjects import SUBJECTS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 PAGES: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "api.md": interface.index_page,

@@ -1,9 +1,8 @@
 """The page of the commands: what `--help` says, with the shared options only once."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from inspect import cleandoc
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -12,9 +11,6 @@ from kvstore.cli.main import COMMAND_GROUPS, cli
 from kvstore.cli.output import cluster_options, output_option
 from kvstore.server.settings import OPTIONS
 from scripts.reference.markdown import code, escape, prose, table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _HEADER: Final = ("option", "meaning")
 

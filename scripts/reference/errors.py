@@ -1,16 +1,11 @@
 """The page of the errors: exceptions, exit statuses and the problems of the HTTP API."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from kvstore.http.problems import PROBLEMS
 from scripts.reference.interface import documentation, is_error, public_objects
 from scripts.reference.markdown import escape, table
 from scripts.reference.source import find
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def page() -> Iterator[str]:

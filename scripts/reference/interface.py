@@ -1,19 +1,13 @@
 """The pages of the Python interface: signatures and docstrings of all public names."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from scripts.reference.markdown import code, escape, prose, table
 from scripts.reference.signatures import constructor_signature, function_signatures
 from scripts.reference.source import find
-from scripts.reference.subjects import SUBJECTS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from scripts.reference.subjects import Subject
+from scripts.reference.subjects import SUBJECTS, Subject
 
 MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "kvstore": None,

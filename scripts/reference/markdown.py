@@ -1,15 +1,11 @@
 """Markdown from docstrings and help texts. A page is a sequence of blocks."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterable, Iterator, Sequence
 from textwrap import dedent
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 _CODE_SPAN: Final = re.compile(r"(`+[^`]+`+)")
 _MANUAL_PATH: Final = re.compile(r"\bdocs/([\w/-]+\.md)")

@@ -1,9 +1,10 @@
 """The page of the metrics, from the objects that answer a scrape."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 from unittest.mock import MagicMock
+
+from prometheus_client import Metric
 
 from kvstore.common.traffic import Metrics, Traffic
 from kvstore.http.exposition import (
@@ -14,11 +15,6 @@ from kvstore.http.exposition import (
 )
 from kvstore.serving.gateway.metrics import GatewayMetrics
 from scripts.reference.markdown import escape, table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from prometheus_client import Metric
 
 _HEADER: Final = ("metric", "type", "labels", "meaning")
 _SUFFIXES: Final = {"counter": "_total", "info": "_info"}

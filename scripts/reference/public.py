@@ -1,14 +1,10 @@
 """What is public in a release: its exports, its entry points, and what its manual imports."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 EXPORTING: Final = (
     "kvstore",

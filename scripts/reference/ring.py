@@ -1,23 +1,17 @@
 """The drawing of the ring and the table of joins in `placement.md`, from the placement code."""
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from math import cos, sin, tau
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.placement.assign import VIRTUAL_NODES_PER_SLOT, place
-from kvstore.cluster.placement.ring import Ring
+from kvstore.cluster.placement.ring import Ring, Seat
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.topology.document import Node
 from scripts.reference.markdown import table
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from kvstore.cluster.placement.ring import Seat
-
-    Owners = Sequence[Sequence[Seat]]
+type Owners = Sequence[Sequence[Seat]]
 
 COPIES: Final = 3
 

@@ -1,16 +1,12 @@
 """The page of a node's settings, the environment variables and the configuration file."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from kvstore.server.settings import OPTIONS, flags_of
 from scripts.reference import CHECKOUT
 from scripts.reference.markdown import code, escape, table
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 VARIABLES: Final = {
     "KVSTORE_URL": (

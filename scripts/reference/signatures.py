@@ -1,7 +1,5 @@
 """Signatures of functions and constructors, as type checkers see them."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The package as griffe reads it: without imports, so PyTorch and fsspec need not be installed."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The subjects of the Python reference: which public name is described on which page."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Folders for backups: what happens to files, and to a second backup at the same time."""
 
-from __future__ import annotations
-
 import errno
 import os
 

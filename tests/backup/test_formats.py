@@ -1,7 +1,5 @@
 """Backups of earlier releases can be read. Each archive has one that its release has written."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kvstore.history` and its command, and commands that read a point."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import random

@@ -1,7 +1,5 @@
 """The arithmetic and the report of the comparison, without running any store."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The growth benchmark counts calls within a window, and compares clusters within each round."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The load of the fault benchmarks: what it counts."""
 
-from __future__ import annotations
-
 import socket
 
 from tests.bench.faults.load import Load

@@ -1,7 +1,5 @@
 """The overload benchmark counts the right calls, and does not hide an invalid run."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A benchmark saves its full table, and finds the place of its excerpt in the manual."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

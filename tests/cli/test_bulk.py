@@ -1,9 +1,8 @@
 """Batches of rows: their sizes, their order, and the result of each row."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import pytest
 
@@ -19,14 +18,10 @@ from kvstore.cli.files.bulk import (
     store_rows,
 )
 from kvstore.cli.files.rows import Row, Shape, make_row
+from kvstore.client import Client
 from kvstore.client.lowlevel import cluster_time
+from kvstore.cluster.operations import Put
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from kvstore.client import Client
-    from kvstore.cluster.operations import Put
 
 
 class Stopwatch:

@@ -1,21 +1,17 @@
 """The port on which `kvstore up` accepts commands from its nodes' dashboards."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from kvstore.cli.local.control_server import ControlServer
 from kvstore.cli.local.controls import Controls
 from kvstore.cli.local.local_cluster import LocalCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 PAGE = "http://127.0.0.1:3"  # the first node's HTTP port
 

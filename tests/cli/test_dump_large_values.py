@@ -1,18 +1,19 @@
 """`dump` and `load` carry large values: whole, piece by piece, through files and pipes."""
 
-from __future__ import annotations
-
 import io
 import json
 import os
 from base64 import b64decode
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 import kvstore
+from kvstore import Client
 from kvstore.cli.files.dump import _dump
 from kvstore.cli.files.load import Job
 from kvstore.cli.files.reading import Options, read_rows
@@ -23,12 +24,6 @@ from kvstore.cli.output import ExitStatus, stderr_console
 from kvstore.client.outcomes import LargeValue
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, ValueReplaced
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore import Client
 
 pytestmark = pytest.mark.long
 

@@ -1,17 +1,12 @@
 """The help pages: their examples, their option groups and their width."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import click
 
 from kvstore.cli.help_layout import Command
 from kvstore.cli.main import cli
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def with_subcommands(context: click.Context) -> Iterator[click.Context]:

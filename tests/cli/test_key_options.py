@@ -1,7 +1,5 @@
 """Options that select keys, if they are repeated or empty."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

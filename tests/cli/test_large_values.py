@@ -1,16 +1,15 @@
 """Large values on the command line, against an embedded store's cluster of one."""
 
-from __future__ import annotations
-
 import os
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 import kvstore
+from kvstore import Client
 from kvstore.cli.files import transfer
 from kvstore.cli.files.dump import _dump
 from kvstore.cli.files.transfer import download, upload
@@ -19,11 +18,6 @@ from kvstore.cli.progress import TransferBar
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest
 from tests.support.cluster_processes import command_here
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore import Client
 
 SIZE = 20 * PART_BYTES + 77
 DATA = os.urandom(SIZE)

@@ -4,8 +4,6 @@ MariaDB 10.11 wrote the files in `mariadb/` from a table with `VALUES`: `batch.t
 `mariadb --batch`, the others with `SELECT ... INTO OUTFILE` and the clauses in `OUTFILES`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

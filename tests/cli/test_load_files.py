@@ -1,13 +1,12 @@
 """Files for `kvstore load`, in the forms in which people, Windows and spreadsheets save them."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json
 import time
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import example, given
@@ -22,9 +21,6 @@ from kvstore.client.outcomes import text_key
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest
 from kvstore.values.codec import unpack_value
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PEOPLE = {"1": {"id": "1", "name": "Ada"}, "2": {"id": "2", "name": "Zoë"}}
 

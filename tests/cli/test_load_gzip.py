@@ -1,7 +1,5 @@
 """Compressed input of `kvstore load`."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import tarfile

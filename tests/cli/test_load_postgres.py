@@ -4,8 +4,6 @@ PostgreSQL 15 wrote the files in `postgres/` from a table with `VALUES`, by `\co
 with `HEADER`, and with `DELIMITER ','`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tables that `kvstore load` reads only with an option, which its messages name."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import BadRequest

@@ -1,15 +1,13 @@
 """The local cluster of `kvstore up`: its ports, its live view, its demo data."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from io import StringIO
+from pathlib import Path
 from threading import Event, Thread
-from typing import TYPE_CHECKING
 from zipfile import ZipFile
 
 import pytest
@@ -23,9 +21,6 @@ from kvstore.cli.local.local_cluster import HOST, LocalCluster, LocalNode, progr
 from kvstore.cli.local.up import print_welcome
 from kvstore.errors import SetupError
 from tests.support.local_clusters import free_ports
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_an_added_node_uses_free_ports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

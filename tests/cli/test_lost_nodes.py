@@ -1,7 +1,5 @@
 """What `kvstore accept-loss` tells the operator about the lost disks."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

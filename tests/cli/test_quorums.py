@@ -1,7 +1,5 @@
 """Which nodes must not stop: the census of slots by their members, and what `can-stop` says."""
 
-from __future__ import annotations
-
 import json
 from copy import copy
 from functools import partial

@@ -1,17 +1,16 @@
 """Reading the disks of stopped nodes: the newest copy of each slot, without changing a disk."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import pytest
 from click.testing import CliRunner
@@ -40,9 +39,6 @@ from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.values.codec import pack_value
 from tests.support.disks import flip_in_tables
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SLOT_COUNT = 4
 MEMBERS = (1, 2, 3)

@@ -1,7 +1,5 @@
 """Messages about a single key, row or slot."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

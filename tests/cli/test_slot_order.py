@@ -1,7 +1,5 @@
 """The order of the slots for the rows of a large file, through a temporary file."""
 
-from __future__ import annotations
-
 import os
 import random
 import tempfile

@@ -1,10 +1,9 @@
 """`kvstore watch --resume` continues after the last printed change, whenever it was interrupted."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from pathlib import Path
 from types import NoneType
-from typing import TYPE_CHECKING
 
 import pytest
 from click.testing import CliRunner
@@ -12,17 +11,11 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.cli import watch as command
 from kvstore.cli.text import write_line
-from kvstore.client import Watch
+from kvstore.client import Client, Watch, WatchEvent
 from kvstore.errors import CorruptValue, SetupError
 from tests.support.waiting import WAIT_S
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from kvstore.client import Client, WatchEvent
-
-    Run = Callable[..., list[str]]
+type Run = Callable[..., list[str]]
 
 
 @pytest.fixture

@@ -1,14 +1,13 @@
 """What only the asyncio client does: tasks, cancellation and event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
 
 import pytest
 
@@ -18,7 +17,7 @@ from kvstore.client.exchange import Send
 from kvstore.client.sync import Client, connect
 from kvstore.client.transport.in_process import IN_PROCESS, InProcessTransport, LocalWatches
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.cluster.operations import Get
+from kvstore.cluster.operations import Get, Operation
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import (
     ClientClosed,
@@ -29,11 +28,6 @@ from kvstore.errors import (
 from kvstore.wire.protocol import Request, Response, Routes
 from tests.support.fake_cluster import FakeCluster, ReceivedRequest
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-
-    from kvstore.cluster.operations import Operation
 
 
 @pytest.fixture

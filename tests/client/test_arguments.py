@@ -1,7 +1,5 @@
 """Times and numbers as callers have them. `tests/libraries` has those of numpy and pandas."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 

@@ -1,10 +1,9 @@
 """What the blocking and the asyncio client both do, against real sockets."""
 
-from __future__ import annotations
-
 import os
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -28,9 +27,6 @@ from kvstore.errors import (
 from kvstore.node.routing.pending_request import NO_ROOM
 from kvstore.wire.protocol import Refused
 from tests.support.fake_cluster import ROUTE_SLOTS, FakeCluster, ReceivedRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture

@@ -4,12 +4,12 @@ They affect their own key only: all other keys can be read, and every way of rea
 corrupt key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -23,10 +23,6 @@ from kvstore.cluster.limits import VALUE_ITEMS_MAX
 from kvstore.cluster.operations import Done, Put
 from kvstore.errors import CorruptValue, PartialFailure
 from tests.support.node_harness import HOST, VALUE, Harness, running
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 CORRUPT = {
     "k:items": b"\xdd" + (VALUE_ITEMS_MAX + 1).to_bytes(4, "big") + b"\xc0" * (VALUE_ITEMS_MAX + 1),

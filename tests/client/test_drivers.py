@@ -1,7 +1,5 @@
 """The blocking client answers the usual get and put without a flow. Both ways must end alike."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The table of docs/use/recipes.md says which prefixes a token needs. Nothing may use others."""
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 

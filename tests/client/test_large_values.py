@@ -1,21 +1,22 @@
 """Values over 1 MiB, written and read by both clients against real nodes."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil
 import zipfile
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 import kvstore
-from kvstore import LargeValue, VersionConflict
+from kvstore import Client, LargeValue, VersionConflict
 from kvstore.client import ClientCore, InProcessTransport, flows
 from kvstore.client.async_driver import AsyncDriver
+from kvstore.client.exchange import Flow
 from kvstore.client.large_values import uploads
 from kvstore.client.large_values.uploads import WINDOW_PARTS, WINDOW_PARTS_MAX
 from kvstore.client.lowlevel import plan_parallel_uploads
@@ -27,13 +28,6 @@ from kvstore.errors import BadRequest, Unavailable
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import PART_ROW, PREFIX_BYTES
 from tests.support.cluster_harness import running_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from kvstore import Client
-    from kvstore.client.exchange import Flow
 
 SIZE = 2 * PART_BYTES + 12_345
 DATA = os.urandom(SIZE)

@@ -1,7 +1,5 @@
 """Clients far away, on narrow links, and behind a NAT that forgets their connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,10 +1,10 @@
 """Calls with many keys: their requests, and the result of each key."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -13,8 +13,10 @@ from msgspec import Raw
 
 import kvstore
 from kvstore.client import flows, many
+from kvstore.client.core import ClientCore
 from kvstore.client.exchange import (
     Exchange,
+    Flow,
     Pause,
     Reply,
     Step,
@@ -48,13 +50,6 @@ from kvstore.errors import (
 )
 from kvstore.wire.protocol import Request, Response, RouteQuery
 from tests.support.client_bench import NEWER, NODES, REFUSED, UNKNOWN, Bench, table
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
 
 
 @pytest.fixture

@@ -1,23 +1,18 @@
 """A prefix of the store as a dict, with other writers and with many keys."""
 
-from __future__ import annotations
-
 import sqlite3
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from kvstore.client.outcomes import Entry
+from kvstore.client.scanning import ScanPage
 from kvstore.client.sync import Client, connect
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
 from kvstore.errors import BadRequest
 from tests.support.fake_cluster import FakeCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from kvstore.client.outcomes import Entry
-    from kvstore.client.scanning import ScanPage
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """Keys as files: whatever happens to a writer, a key holds a whole value."""
 
-from __future__ import annotations
-
 import array
 import csv
 import gc
@@ -10,12 +8,15 @@ import io
 import os
 import pickle
 import zipfile
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 import kvstore
+from kvstore import Client
 from kvstore.cluster import large_values
 from kvstore.cluster.large_values import PART_BYTES, part_key
 from kvstore.errors import BadRequest, ValueReplaced
@@ -24,12 +25,6 @@ from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import PART_ROW, prefix_end
 from tests.support.node_harness import running
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from kvstore import Client
 
 OLD = b"old and whole"
 

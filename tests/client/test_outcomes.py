@@ -1,14 +1,13 @@
 """The errors of failed calls: what happened, to which key, and whether anything was written."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 import pytest
 
 from kvstore.client import flows, many
 from kvstore.client.core import Unsettled
+from kvstore.client.exchange import Flow
 from kvstore.client.outcomes import error_of, value_of, values_of
 from kvstore.client.scanning.walk import Walk, checked_prefix
 from kvstore.cluster.ballot import Ballot
@@ -16,9 +15,6 @@ from kvstore.cluster.operations import Code, Failed
 from kvstore.cluster.records import are_intact, encode_record, is_intact, pack_version
 from kvstore.errors import BadRequest, CorruptValue, KVError
 from tests.support.client_bench import REFUSED, Bench
-
-if TYPE_CHECKING:
-    from kvstore.client.exchange import Flow
 
 REPEATED = [Code.UNAVAILABLE, Code.OVERLOADED, Code.DEADLINE]
 

@@ -3,8 +3,6 @@
 `tests/simulation/scenarios/slowness/test_bursts.py` has those of asyncio.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

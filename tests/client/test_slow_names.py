@@ -1,20 +1,16 @@
 """A name server that needs longer than one attempt to connect."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 import uvloop
 
 from kvstore.client.transport import names
 from kvstore.client.transport.dialling import dial_async, resolve_async
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @pytest.mark.parametrize(

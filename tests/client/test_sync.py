@@ -1,7 +1,5 @@
 """What only the blocking client does: threads, forks, signals and its pool of sockets."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os
@@ -13,9 +11,11 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -29,10 +29,6 @@ from kvstore.errors import (
 from kvstore.wire.protocol import Refused, RouteQuery, Routes
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """The events of a watch, with the embedded store: all code of a node, but no network."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools
@@ -12,16 +10,19 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from types import FrameType
+from typing import Any
 
 import pytest
 
 import kvstore
-from kvstore.client import ClientCore, InProcessTransport
+from kvstore.client import Client, ClientCore, InProcessTransport, Watch, WatchEvent
 from kvstore.client.aio import AsyncClient
 from kvstore.client.exchange import LinkLost, Listen
 from kvstore.client.transport.greeting import Greeting
@@ -38,13 +39,6 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.key_logs import are_trimmed
 from tests.support.node_harness import HOST, running
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-    from pathlib import Path
-    from types import FrameType
-
-    from kvstore.client import Client, Watch, WatchEvent
 
 
 @pytest.fixture

@@ -1,10 +1,8 @@
 """The decisions of a watch on a simulated clock: which nodes it asks, and how it uses the
 answers."""
 
-from __future__ import annotations
-
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 import pytest
@@ -12,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.client.core import ClientCore
 from kvstore.client.delays import QUIET_S, REPEAT_S
-from kvstore.client.exchange import Exchange, LinkLost, Listen
+from kvstore.client.exchange import Arrival, Exchange, LinkLost, Listen
 from kvstore.client.watch.queue import KeyChange, Reset, State
 from kvstore.client.watch.resets import AwaitFetch
 from kvstore.client.watch.session import BACKLOG_BYTES_MAX, HEARTBEAT_TIMEOUT_S, WatchSession
@@ -33,9 +31,6 @@ from kvstore.wire.protocol import (
     Watched,
 )
 from tests.support.client_bench import FixedRandom
-
-if TYPE_CHECKING:
-    from kvstore.client.exchange import Arrival
 
 SLOTS = 4
 NODES = ("n1:1", "n2:2", "n3:3")

@@ -1,7 +1,5 @@
 """The token from which a watch resumes."""
 
-from __future__ import annotations
-
 import random
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Any

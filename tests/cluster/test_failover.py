@@ -1,8 +1,6 @@
 """Takeovers, handovers and returns of many slots: which node may lead, and how many move at
 once."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

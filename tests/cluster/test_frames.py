@@ -1,21 +1,15 @@
 """The messages that bring a replica up to date fit into frames, however many keys have changed."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 import pytest
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX, KEY_BYTES_MAX
 from kvstore.cluster.operations import Atomic, Code, Delete, Done, Put
+from kvstore.cluster.replication.messages import SlotMessage
 from kvstore.node.ports.checks import check_operation
 from kvstore.wire.packing import encode_slots
 from tests.support.core_harness import Cluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.messages import SlotMessage
 
 BATCH_KEYS = FRAME_BYTES_MAX // KEY_BYTES_MAX // 4
 """So many of the longest keys fit into an atomic batch."""

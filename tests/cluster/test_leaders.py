@@ -1,7 +1,5 @@
 """Which node leads a slot, from summaries that arrive late, twice or in any order."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

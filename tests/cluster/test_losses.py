@@ -1,7 +1,5 @@
 """How many slots stop after one or two failures, compared with trying each of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import combinations
 

@@ -6,8 +6,6 @@ stale leader each leave a wrong number. Hypothesis reduces a failure to the few 
 which a random walk (`tests.simulation.walks.random_walk`) cannot do.
 """
 
-from __future__ import annotations
-
 from itertools import combinations, permutations
 
 import pytest

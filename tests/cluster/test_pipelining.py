@@ -4,12 +4,10 @@ Conditions are checked against the newest state, in flight or not (rule 1). So a
 as many fsyncs as a single write.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import msgspec
+import pytest
 
 from kvstore.cluster.operations import (
     ABSENT,
@@ -28,9 +26,6 @@ from kvstore.cluster.operations import (
 from kvstore.cluster.replication.slot import Primary
 from tests.cluster.test_long_logs import count_reads
 from tests.support.core_harness import NO_VERSION, SLOT, ClientCall, Cluster
-
-if TYPE_CHECKING:
-    import pytest
 
 RAW = msgspec.Raw(msgspec.msgpack.encode("value"))
 

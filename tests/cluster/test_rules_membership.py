@@ -4,8 +4,6 @@ There are five nodes, and the slot begins with the members 1, 2 and 3. A test ho
 move at a certain stage.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.ballot import NO_POSITION, Ballot, Position

@@ -1,7 +1,5 @@
 """Rules 1 to 8 and 16 of the protocol: each test fails if its rule is removed."""
 
-from __future__ import annotations
-
 from array import array
 
 import msgpack

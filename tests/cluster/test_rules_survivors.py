@@ -1,7 +1,5 @@
 """Rule 19 of the protocol: a slot goes on with the copies that are left."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.ballot import Ballot

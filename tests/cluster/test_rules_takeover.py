@@ -1,7 +1,5 @@
 """Rules 9 to 12 of the protocol: each test fails if its rule is removed."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import msgspec

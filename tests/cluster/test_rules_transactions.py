@@ -4,8 +4,6 @@ There are three slots for keys, and node ``n + 1`` leads slot ``n``. A key begin
 its slot: ``a`` is in slot 0, ``b`` in slot 1, ``c`` in slot 2. Rule 31 belongs to the node.
 """
 
-from __future__ import annotations
-
 from array import array
 from itertools import count
 from random import Random

@@ -1,25 +1,20 @@
 """The events and notices that a watcher of a slot receives, also across failovers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 import msgspec
 import pytest
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.operations import Atomic, Delete, Put
 from kvstore.cluster.records import decode_record, unpack_version
 from kvstore.cluster.replication import watches
-from kvstore.cluster.replication.changes import SUPERSEDED, WatchState
+from kvstore.cluster.replication.changes import SUPERSEDED, Change, WatchState
 from kvstore.cluster.replication.messages import Accept, Ack
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
 from tests.support.cold_store import make_cold
 from tests.support.core_harness import SLOT, Cluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.changes import Change
 
 STARTED, MORE, TOO_OLD, MOVED = WatchState
 

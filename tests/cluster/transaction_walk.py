@@ -12,8 +12,6 @@ slots are handed over and moved. `SlotTable.check` runs after every tick. Beside
 For more seeds: ``python -m tests.cluster.transaction_walk FIRST END``.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """The port for TLS while many clients connect."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -1,17 +1,12 @@
 """Settings files in the encodings in which editors save them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from kvstore.cli.main import read_config
 from kvstore.errors import SetupError
 from kvstore.server.settings import load_settings
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"]
 

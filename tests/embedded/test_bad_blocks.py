@@ -1,7 +1,5 @@
 """An embedded store is rebuilt after a bad block if, and only if, that loses no data."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Counts are exact wherever a page ends, although the node fetches only the last key of a page."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """What a store leaves in its directory, and stores without a directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import runpy

@@ -1,7 +1,5 @@
 """The ordered index of an embedded store: its setting, its files, and its use of the disk."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

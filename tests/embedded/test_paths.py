@@ -1,7 +1,5 @@
 """A URL never becomes the local folder of a store, and a symlink is resolved once."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Readers release the GIL now and then, but only if another thread needs it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Several processes use one directory, which an owner process serves."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import random

@@ -1,7 +1,5 @@
 """`slot_count=` sets the number of slots of a new store, wherever its node runs."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The reads of an embedded transaction need no request, and usually no second read."""
 
-from __future__ import annotations
-
 import gc
 import threading
 

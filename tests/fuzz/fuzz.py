@@ -6,8 +6,6 @@ CPU time, and inputs that make the process use much more memory. A block also fa
 accepts almost none of its inputs, because the code behind the first check is then not tested.
 """
 
-from __future__ import annotations
-
 import logging
 import resource
 import shutil
@@ -18,16 +16,14 @@ import traceback
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final
 
 import click
 
 from tests.fuzz.mutation import Mutator
 from tests.fuzz.scratch import SCRATCH
 from tests.fuzz.targets import TARGETS
-
-if TYPE_CHECKING:
-    from types import FrameType
 
 BLOCK: Final = 1_000
 HANG_S: Final = 2.0

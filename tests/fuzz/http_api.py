@@ -4,8 +4,6 @@ It fails on an error of the server, on a call that hangs, and on an answer that 
 not describe. Arguments are passed on to `schemathesis run`, such as ``--seed 1``.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -7,18 +7,14 @@ doubled. *Texts* and *bytes* lose, gain, swap and repeat pieces. Some pieces com
 dictionary of texts that often break parsers.
 """
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
 import msgpack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from random import Random
 
 LENGTH_MAX: Final = 65_536
 """Approximate limit for an input: smaller ones suffice to find unlimited growth."""

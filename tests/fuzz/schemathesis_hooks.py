@@ -1,7 +1,5 @@
 """Teaches schemathesis MessagePack."""
 
-from __future__ import annotations
-
 import msgpack
 import schemathesis
 

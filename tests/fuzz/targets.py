@@ -6,8 +6,6 @@ survive encoding unchanged, or be stored completely. A target returns True if it
 accepted.
 """
 
-from __future__ import annotations
-
 import base64
 import csv
 import io
@@ -15,9 +13,10 @@ import json
 import math
 import socket
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgpack
 import msgspec
@@ -63,14 +62,10 @@ from kvstore.wire.node_protocol import Packed, node_decoder
 from kvstore.wire.packing import unpack
 from kvstore.wire.protocol import MAGIC, Request, Routes
 from tests.fuzz import backup_targets, entry_points, examples, redis_targets, serving_targets
+from tests.fuzz.mutation import Mutator
 from tests.fuzz.scratch import SCRATCH
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.fuzz.mutation import Mutator
-
-    Target = Callable[[Mutator], bool | None]
+type Target = Callable[[Mutator], bool | None]
 
 _JSON: Final = tuple(json.loads(text) for text in examples.JSON)
 _changes: msgspec.json.Decoder[OperatorChange] = msgspec.json.Decoder(OperatorChange)

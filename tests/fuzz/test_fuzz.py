@@ -1,14 +1,13 @@
 """A few inputs of the fuzzer for each target, and a test for each crash that it found."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import time
 import zlib
+from collections.abc import Iterator
 from datetime import UTC, datetime
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
@@ -36,10 +35,6 @@ from tests.fuzz.examples import RECORDS, ROUTE_CHANGES, ROUTES, VERSION
 from tests.fuzz.fuzz import Found, run_block
 from tests.fuzz.mutation import Mutator
 from tests.fuzz.targets import TARGETS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 INPUTS = 250
 

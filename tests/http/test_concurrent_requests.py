@@ -1,7 +1,5 @@
 """Gets and puts over HTTP: their order on a connection, and many that arrive together."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,6 +1,4 @@
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import pytest
 from hypothesis import given
@@ -14,9 +12,6 @@ from kvstore.http.idempotency import operation_id_of
 from kvstore.node.ports.checks import check_request
 from tests.support.fake_node import BALLOT
 from tests.support.http_harness import Harness, serving
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,9 +1,7 @@
-from __future__ import annotations
-
 import time
 from base64 import b64encode
+from collections.abc import AsyncIterator
 from hashlib import sha256
-from typing import TYPE_CHECKING
 from urllib.parse import quote, quote_from_bytes
 
 import msgpack
@@ -20,9 +18,6 @@ from kvstore.http.targets import decode_percent, split_target
 from kvstore.wire.protocol import Request
 from tests.support.fake_node import FakeNode
 from tests.support.http_harness import Harness, serving
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = pytest.mark.virtual_time
 

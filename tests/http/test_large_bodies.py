@@ -1,12 +1,10 @@
 """Values over 1 MiB over HTTP, against a real node."""
 
-from __future__ import annotations
-
 import os
 from base64 import b64encode
+from collections.abc import AsyncIterator, Iterator
 from hashlib import sha256
 from io import BytesIO
-from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
@@ -16,9 +14,6 @@ from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import OutcomeUnknown
 from tests.support.node_harness import running
 from tests.support.openapi_schemas import schema_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,19 +1,15 @@
 """Values that take long to decode or encode do not block the event loop."""
 
-from __future__ import annotations
-
 import json
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
 
 import pytest
 
 from kvstore.http import forms, keys
 from kvstore.http.context import OFFLOAD_BYTES_MIN
 from tests.support.http_harness import Harness, serving
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
 
 pytestmark = pytest.mark.virtual_time
 

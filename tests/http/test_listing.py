@@ -1,7 +1,5 @@
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 from unittest.mock import ANY
 from urllib.parse import quote
 
@@ -19,9 +17,6 @@ from kvstore.node.routing.pending_request import NO_ROOM
 from kvstore.values.json import dump_json
 from tests.support.fake_node import FakeNode
 from tests.support.http_harness import Harness, serving
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,8 +1,6 @@
 """The OpenAPI document against the server: each operation is tried for each status in the
 document."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,10 +1,9 @@
 """The report of a real cluster, compared with what its clients get."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -15,16 +14,11 @@ from kvstore.cluster.topology.changes import Pace
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import Unavailable
 from kvstore.http.overview import Overview
+from kvstore.node.node import Node
+from kvstore.node.status.cluster_report import ClusterReport
 from kvstore.node.status.status_records import ARRIVAL_MS
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from kvstore.node.node import Node
-    from kvstore.node.status.cluster_report import ClusterReport
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,13 +1,12 @@
 """Server-sent events from a real node: the content of a stream, how it resumes and how it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import aiohttp
 import msgspec
@@ -24,9 +23,9 @@ from kvstore.http.app import App
 from kvstore.http.cluster_client import _NodeTransport
 from kvstore.http.settings import HttpSettings
 from kvstore.http.shared_watch import Reader
-from kvstore.node.watching import PROGRESS_STEP
+from kvstore.node.watching import PROGRESS_STEP, Listener
 from kvstore.system.clock import monotonic
-from kvstore.wire.protocol import RouteQuery, Routes
+from kvstore.wire.protocol import Response, RouteQuery, Routes, Watch
 from tests.support.cluster_harness import running_cluster
 from tests.support.fake_node import FakeNode, FakeWatching
 from tests.support.http_harness import serving
@@ -35,12 +34,6 @@ from tests.support.narrow_link import narrow_link
 from tests.support.node_harness import SLOT_COUNT, Harness, running
 from tests.support.task_failures import fail_task
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from kvstore.node.watching import Listener
-    from kvstore.wire.protocol import Response, Watch
 
 pytestmark = pytest.mark.virtual_time
 

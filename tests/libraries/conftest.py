@@ -1,19 +1,13 @@
 """One cluster for all tests with libraries."""
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
 from tests.support.cluster_processes import running_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,5 @@
 """A web application on a shared directory is backed up to a bucket while it transfers money."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Clients that generators made from the OpenAPI document, with real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Programs whose threads are greenlets of gevent: a call that waits must not stop the others."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

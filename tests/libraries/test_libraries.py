@@ -1,7 +1,5 @@
 """The calls that users of each library make, on a real cluster: written, read back, interrupted."""
 
-from __future__ import annotations
-
 import io
 import os
 from contextlib import suppress

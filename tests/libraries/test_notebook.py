@@ -1,7 +1,5 @@
 """Notebooks in a real kernel: that of the manual has the results that it shows."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

@@ -1,7 +1,5 @@
 """The lines of the guides to libraries and to training run as they are pasted."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`transformers serve` behind a gateway, with LangChain as the client."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from string import ascii_letters

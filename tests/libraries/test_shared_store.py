@@ -1,7 +1,5 @@
 """Programs with several worker processes on one shared directory."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """uWSGI with its default settings: it loads the program once, and forks its workers in C."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

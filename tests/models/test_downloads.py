@@ -1,7 +1,5 @@
 """Copies of models on a machine: whole, exactly one revision, and shared by many processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

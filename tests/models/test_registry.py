@@ -1,7 +1,5 @@
 """The model registry on a store in this process."""
 
-from __future__ import annotations
-
 import enum
 import json
 import math

@@ -15,8 +15,6 @@ SIGURG makes the node compact all its table files, as its writes would do sooner
 (That signal is ignored by default, so it cannot end a node that is just restarting.)
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import mmap

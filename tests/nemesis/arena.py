@@ -9,8 +9,6 @@ processes and removes the namespaces and mounts.
 With a load balancer for the HTTP clients, the nodes use TLS, because the files of `deploy/` do.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -18,7 +16,8 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from pathlib import Path
+from typing import Any, Final, Self
 
 import kvstore
 from kvstore.cli.local.local_cluster import HOST, LocalNode
@@ -30,9 +29,6 @@ from tests.support import network_namespaces, secure_cluster
 from tests.support.load_balancer import load_balancer
 from tests.support.local_clusters import new_cluster
 from tests.support.network_namespaces import Namespaces
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 FOUNDERS: Final = 5
 PLACES: Final = 7

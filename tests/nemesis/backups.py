@@ -1,7 +1,5 @@
 """Takes backups during a run, in a process of its own, and checks that no transaction is split."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import closing

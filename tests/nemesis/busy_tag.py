@@ -4,8 +4,6 @@ So its key log becomes long and is trimmed, and nodes that return get a differen
 task has a counter of its own, and knows what each increment must return.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import kvstore

@@ -9,31 +9,26 @@ The keys of a cell lie in different slots. Batches and transactions use the same
 single-key operations, so the checker must find one order for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
 import traceback
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from multiprocessing.synchronize import Event as Flag
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 import kvstore
+from kvstore.client import AsyncClient, Client
 from kvstore.errors import CorruptValue, KVError, OutcomeUnknown, PartialFailure
 from tests.nemesis.http_client import HttpClient
 from tests.nemesis.ledger import EPOCH_S, Files, Ledger
 from tests.simulation.checkers.linearizability import Batch, Delete, Get, Put
+from tests.simulation.runtime.machines import Caller
 from tests.simulation.workloads.keys import REFUSALS, TTL_S, WorkloadClient
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from multiprocessing.synchronize import Event as Flag
-    from pathlib import Path
-
-    from kvstore.client import AsyncClient, Client
-    from tests.simulation.runtime.machines import Caller
 
 KINDS: Final = (
     *("put", "get", "get", "incr", "delete", "cas", "absent", "ttl", "touch", "batch", "many"),

@@ -4,8 +4,6 @@ Scrubbing repairs such a copy, so a comparison at the end would miss it. The rep
 the nodes' logs, because their counters start anew with each process.
 """
 
-from __future__ import annotations
-
 import re
 
 REPORT = re.compile(r'\] damaged copy |"damaged copy"')

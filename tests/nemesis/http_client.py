@@ -8,14 +8,15 @@ Behind a load balancer it makes no `Idempotency-Key`, which would hide the load 
 repetitions. Half of its bodies are chunked.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import select
 import time
 import uuid
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from random import Random
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 from kvstore.errors import (
@@ -30,11 +31,6 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.security.tls import client_context
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from pathlib import Path
-    from random import Random
 
 CONNECT_S: Final = 1.0
 GRACE_S: Final = 1.5

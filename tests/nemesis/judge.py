@@ -4,19 +4,15 @@ An operation counts as *during a fault* if its time overlaps with that of a faul
 until its node is ready again. An operation that was neither answered nor refused is *unknown*.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from tests.nemesis.ledger import NS, Row, read_rows
 from tests.nemesis.wide_transactions import PREFIX as WIDE
 from tests.simulation.checkers.linearizability import Batch, Checker, Get, Put, Undecided, groups_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
 
 
 class Span(NamedTuple):

@@ -6,23 +6,17 @@ keys of `CHUNK_EPOCHS` epochs are in the files of one *chunk*, so that the check
 run chunk by chunk.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 import threading
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NamedTuple
 
-from tests.simulation.checkers.linearizability import Event
+from tests.simulation.checkers.linearizability import Action, Event
 from tests.simulation.workloads.keys import History
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
-
-    from tests.simulation.checkers.linearizability import Action
 
 EPOCH_S: Final = 2.0
 """Clients use new keys after this time: see `tests.simulation.workloads.keys.EPOCH_S`."""

@@ -4,8 +4,6 @@ They run under a tag and without one. Each worker of a root has its own client, 
 competing transactions of one client wait for each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from itertools import cycle

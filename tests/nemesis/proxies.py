@@ -8,18 +8,14 @@ as with lost packets. Clients connect to the nodes directly and reach them durin
 All proxies run in one thread. Other threads may call the methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading
 from collections import Counter
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from pathlib import Path
+from pathlib import Path
+from typing import Any, Final, Self
 
 HOST: Final = "127.0.0.1"
 READ_BYTES: Final = 1 << 16

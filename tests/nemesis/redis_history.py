@@ -6,24 +6,17 @@ model below is that of Redis, in its plainest form. The search is that of all ot
 (`tests.simulation.checkers.linearizability`).
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator
+from random import Random
+from typing import Any, Final, NamedTuple
 
 from redis import exceptions
+from redis.asyncio import Redis
 from redis.exceptions import ResponseError, WatchError
 
 from tests.nemesis.ledger import Ledger
-from tests.simulation.checkers.linearizability import Checker
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from random import Random
-
-    from redis.asyncio import Redis
-
-    from tests.simulation.checkers.linearizability import Event, State
+from tests.simulation.checkers.linearizability import Checker, Event, State
 
 LISTS: Final = ("a", "b")
 OPERATIONS: Final = 40

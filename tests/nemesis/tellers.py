@@ -3,8 +3,6 @@
 There are two banks: the accounts of one share a tag, and those of the other lie in several slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

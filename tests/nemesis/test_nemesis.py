@@ -1,11 +1,9 @@
 """Parts of the nemesis; `tests/process/failures/test_nemesis_clients.py` runs its clients."""
 
-from __future__ import annotations
-
 import time
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -20,9 +18,6 @@ from tests.nemesis.watchers import Listener
 from tests.simulation.checkers.linearizability import Batch, Get, Incr, Put
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 KILL = Span("kill", "n1", 0, 1)
 

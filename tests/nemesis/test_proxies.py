@@ -1,20 +1,15 @@
 """The proxies between two nodes, of which one is an echo server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.nemesis.altered_node import redirect_links
 from tests.nemesis.proxies import HOST, Proxies
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

@@ -1,7 +1,5 @@
 """Lists and transactions through two gateways are linearizable, and the check would notice."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 import signal

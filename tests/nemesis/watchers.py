@@ -5,30 +5,25 @@ the final values, and compares them with the events that the observers received.
 watch is printed when it happens, between the lines of the faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle
 import time
+from collections.abc import Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from multiprocessing.synchronize import Event as Flag
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, TextIO, cast
+from typing import Any, Final, TextIO, cast
 
 import kvstore
+from kvstore.client.watch.watch import WatchEvent
+from kvstore.errors import KVError
 from tests.nemesis.console import say
 from tests.nemesis.ledger import read_rows
+from tests.simulation.runtime.machines import Caller
 from tests.simulation.workloads.watches import Observer
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-    from multiprocessing.synchronize import Event as Flag
-    from pathlib import Path
-
-    from kvstore.client.watch.watch import WatchEvent
-    from kvstore.errors import KVError
-    from tests.simulation.runtime.machines import Caller
 
 QUIET_S: Final = 1.0
 """Compare after this time without events. With a million operations a comparison takes seconds, and

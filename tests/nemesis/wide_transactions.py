@@ -5,8 +5,6 @@ behave like a single key, and the history records them under the first one. A tr
 two values, or a get of any one key that sees an outdated value, has no explanation in that history.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from random import Random

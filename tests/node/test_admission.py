@@ -1,7 +1,5 @@
 """How many requests a node accepts at once, on a simulated clock."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The clocks of a node on a machine with too little CPU time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Gets and puts that arrive in one read are carried out together and answered one by one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,22 +1,17 @@
 """A connection writes a single frame at once, and several frames of an iteration together."""
 
-from __future__ import annotations
-
 import asyncio
 from socket import socketpair
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import pytest
 
 from kvstore.node.ports.connection import COLLECTED_BYTES_MAX, WRITE_PAUSE_BYTES, Connection
 from kvstore.wire.frames import encode_frame
-from kvstore.wire.node_protocol import TopologyDocument
+from kvstore.wire.node_protocol import Frame, TopologyDocument
 from kvstore.wire.protocol import MAGIC, Refused
 from tests.support.node_harness import HOST
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from kvstore.wire.node_protocol import Frame
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,21 +1,14 @@
 """Two nodes cannot reach each other, and a third node reaches both (rule 10)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from kvstore.cluster.operations import Done, Get, Put
 from kvstore.cluster.placement.slots import slot_of
-from tests.support.cluster_harness import SLOT_COUNT, running_cluster
+from tests.support.cluster_harness import SLOT_COUNT, Site, running_cluster
 from tests.support.raw_requests import RAW, ask, key_led_by, wait_balanced
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.cluster_harness import Site
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,16 +1,15 @@
 """A value that cannot fit on the disks is refused at the beginning; the error gives the sizes."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterator
 from io import BytesIO
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import aiohttp
 import pytest
 
 import kvstore
-from kvstore import DiskFull
+from kvstore import Client, DiskFull
 from kvstore.cli.files.transfer import upload
 from kvstore.cli.progress import TransferBar
 from kvstore.client.large_values.uploads import WINDOW_BYTES
@@ -18,12 +17,6 @@ from kvstore.node.routing.disk_room import DiskRoom
 from tests.support.cluster_harness import running_cluster
 from tests.support.node_harness import running
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore import Client
 
 pytestmark = pytest.mark.virtual_time
 

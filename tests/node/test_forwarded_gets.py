@@ -1,10 +1,9 @@
 """A node forwards gets with its own confirmation, so the primary asks no third node (rule 6)."""
 
-from __future__ import annotations
-
 import asyncio
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -16,9 +15,6 @@ from kvstore.wire.protocol import Request
 from tests.support.cluster_harness import running_cluster
 from tests.support.node_harness import SLOT_COUNT, working
 from tests.support.raw_requests import RAW, ask, key_led_by, wait_balanced
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,16 +1,14 @@
 """Founders that start late found only the slots that the founding document gives them (R16)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import msgspec
 import pytest
 
-from kvstore.cluster.operations import Done, Found, Get, Put
+from kvstore.cluster.operations import Done, Found, Get, Operation, Put
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.topology.changes import Leave, Together, Weigh
 from kvstore.cluster.topology.system_slot import owners
@@ -19,15 +17,9 @@ from kvstore.node.dialling import PLAIN
 from kvstore.node.membership.founding import NoMember, make_founding
 from kvstore.node.membership.founding import ask as ask_node
 from kvstore.wire.protocol import Request, RouteQuery
-from tests.support.cluster_harness import SLOT_COUNT, Cluster
+from tests.support.cluster_harness import SLOT_COUNT, Cluster, Site
 from tests.support.node_harness import CLIENT, HOST
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cluster.operations import Operation
-    from tests.support.cluster_harness import Site
 
 pytestmark = pytest.mark.virtual_time
 

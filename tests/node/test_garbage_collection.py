@@ -1,10 +1,8 @@
 """The disk space of replaced, deleted and abandoned large values is freed, with a real store."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -19,9 +17,6 @@ from kvstore.storage.keyspace import PART_ROW, PREFIX_BYTES, prefix_end
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.tick_store import TickStore
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.long
 

@@ -1,14 +1,12 @@
 """The failure detector on a real clock: the driver calls it when something is due."""
 
-from __future__ import annotations
-
 import asyncio
 import random
-from typing import TYPE_CHECKING
 
 import pytest
 
-from kvstore.cluster.gossip.messages import Ping, PingAck, PingNack, PingReq
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.gossip.messages import GossipMessage, Ping, PingAck, PingNack, PingReq
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Sends, Swim
 from kvstore.node.clock import SystemClock
@@ -19,10 +17,6 @@ from tests.simulation.runtime.machines import SimClock
 from tests.simulation.runtime.network import Network
 from tests.simulation.runtime.process_loop import Process, Universe
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.gossip.messages import GossipMessage
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,7 +1,5 @@
 """The history names what happened to the nodes, with their length."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.common.traffic import Traffic

@@ -1,10 +1,8 @@
 """Idle connections are closed, and clients connect again without an error."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import msgspec
 import pytest
@@ -27,9 +25,6 @@ from tests.support.node_harness import (
     running,
 )
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = pytest.mark.virtual_time
 

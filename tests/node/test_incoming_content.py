@@ -1,7 +1,5 @@
 """The files of parts that have arrived stay for as long as the core may use them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """The number of keys is exact in small stores, and approximate in large ones for a while."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

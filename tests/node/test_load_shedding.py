@@ -1,7 +1,5 @@
 """A full node refuses requests without decoding them, with the answers that they would get."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

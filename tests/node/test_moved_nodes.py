@@ -1,23 +1,16 @@
 """Nodes that come back at other addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from kvstore.client import connect_async
 from kvstore.cluster.topology.system_slot import voters
 from kvstore.errors import SetupError
-from tests.support.cluster_harness import Site, running_cluster
+from tests.support.cluster_harness import Cluster, Site, running_cluster
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.cluster_harness import Cluster
 
 pytestmark = pytest.mark.virtual_time
 

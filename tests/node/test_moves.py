@@ -1,17 +1,18 @@
 """The members of a cluster change under load: every write is applied exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 
 import kvstore
+from kvstore.client import AsyncClient
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.limits import COPIES_PER_SECOND_BYTES_MIN
 from kvstore.cluster.operations import Put
@@ -24,9 +25,10 @@ from kvstore.cluster.topology.changes import (
     Rezone,
     Stay,
     Together,
+    TopologyChange,
     Weigh,
 )
-from kvstore.cluster.topology.document import TopologyError
+from kvstore.cluster.topology.document import Topology, TopologyError
 from kvstore.cluster.topology.owners import owners_of
 from kvstore.node.status.placement_records import Newcomer
 from kvstore.node.status.status_board import HANDOVER_GRACE_MS
@@ -35,14 +37,6 @@ from kvstore.storage.keyspace import PART_ROW, prefix_end
 from tests.support.cluster_harness import SLOT_COUNT, Cluster, Site, all_at, running_cluster
 from tests.support.node_harness import running
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from kvstore.client import AsyncClient
-    from kvstore.cluster.topology.changes import TopologyChange
-    from kvstore.cluster.topology.document import Topology
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_time]
 

@@ -1,13 +1,12 @@
 """A node whose data directory is an old copy does not take part in its cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
+from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,16 +17,9 @@ from kvstore.storage.memory import MemoryEngine
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, Welcome
 from kvstore.wire.releases import THIS_RELEASE
-from tests.support.cluster_harness import running_cluster
+from tests.support.cluster_harness import Cluster, Site, running_cluster
 from tests.support.disks import copy_open_store
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.wire.releases import THIS_RELEASE
-from tests.support.cluster_harness import Cluster, Site
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_time]
 

@@ -1,9 +1,8 @@
 """Operations that a node must refuse: only the invalid one fails, with a reason, and is counted."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import msgspec
 import pytest
@@ -30,6 +29,7 @@ from kvstore.cluster.operations import (
     Found,
     Get,
     Incr,
+    Operation,
     Put,
     Scan,
     Touch,
@@ -49,11 +49,6 @@ from tests.support.node_harness import (
     working,
 )
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from kvstore.cluster.operations import Operation
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,19 +1,14 @@
 """The data that a node reads from its disk when it starts."""
 
-from __future__ import annotations
+from collections.abc import Mapping
 
-from typing import TYPE_CHECKING
+import pytest
 
 from kvstore.cluster.replication.slot import Slot, encode_row
 from kvstore.node.recovery import stored_slots
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
 from kvstore.storage.memory import MemoryCursor, MemoryEngine
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    import pytest
 
 
 def make_store(logs: Mapping[int, tuple[int, int]], slots: int) -> MemoryEngine:

@@ -4,13 +4,11 @@ A node collects reference cycles once in days, if ever (`kvstore.server.process.
 each caller left a cycle, its memory would stay in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import aiohttp
 import pytest
@@ -21,9 +19,6 @@ from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import FROM_NOW, Watch
 from tests.support.node_harness import HOST, SLOT_COUNT, Harness, running
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,10 +1,8 @@
 """A node restarts on its disk: clients wait for it neither before it is ready nor afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -15,19 +13,14 @@ from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import SetupError
 from kvstore.node import loop
 from kvstore.node import node as node_module
+from kvstore.node.node import Node
 from kvstore.node.ports import peers
+from kvstore.node.ports.connection import Connection
 from kvstore.storage.engine import EngineError
 from kvstore.wire.protocol import Hello, RouteNode, Routes
-from tests.support.cluster_harness import SLOT_COUNT, all_at, running_cluster
+from tests.support.cluster_harness import SLOT_COUNT, Site, all_at, running_cluster
 from tests.support.node_harness import HOST, reserved_port, running
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.node.node import Node
-    from kvstore.node.ports.connection import Connection
-    from tests.support.cluster_harness import Site
 
 pytestmark = pytest.mark.virtual_time
 

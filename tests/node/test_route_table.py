@@ -1,9 +1,7 @@
 """Differences between routing tables: a client that applies them has the whole table."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from itertools import count
-from typing import TYPE_CHECKING
 
 import msgspec
 from hypothesis import given
@@ -16,11 +14,7 @@ from kvstore.cluster.replication.leaders import Leaders
 from kvstore.cluster.topology.codec import found_topology
 from kvstore.cluster.topology.document import Node, Topology
 from kvstore.node.routing.route_table import POSITION_ADVANCE, RouteTable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.wire.protocol import RouteQuery, Routes
+from kvstore.wire.protocol import RouteQuery, Routes
 
 SLOTS = 32
 ME, N2, N3 = 1, 2, 3

@@ -1,7 +1,5 @@
 """When a node may list the changes since a mark (rule 35): one case for each condition."""
 
-from __future__ import annotations
-
 import inspect
 from types import ModuleType
 from typing import NamedTuple

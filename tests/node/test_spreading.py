@@ -1,9 +1,8 @@
 """Every node gets the newest topology, by gossip or from the system slot."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -11,23 +10,15 @@ import pytest
 from kvstore.cluster.operations import Code, Failed, Get
 from kvstore.cluster.topology.changes import Rezone
 from kvstore.cluster.topology.document import Node as Member
-from kvstore.cluster.topology.document import with_changed_node, without_node
+from kvstore.cluster.topology.document import Topology, with_changed_node, without_node
 from kvstore.cluster.topology.owners import assign_owners
 from kvstore.node.membership import topology_sync as spreading
-from kvstore.node.membership.topology_record import TopologyRecord
+from kvstore.node.membership.topology_record import StoredTopology, TopologyRecord
 from kvstore.node.recovery import store_arrival, stored_topology
 from kvstore.wire.protocol import Request
-from tests.support.cluster_harness import all_at, running_cluster
+from tests.support.cluster_harness import Site, all_at, running_cluster
 from tests.support.node_harness import HOST
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.membership.topology_record import StoredTopology
-    from tests.support.cluster_harness import Site
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_time]
 

@@ -1,7 +1,5 @@
 """What operators see when something blocked the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The node's timer in virtual time: frequent while there is work, rare when idle."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,22 +1,16 @@
 """Replacing the topology document, with a slot that gives scripted answers."""
 
-from __future__ import annotations
-
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
 from kvstore.cluster.ballot import Ballot
-from kvstore.cluster.operations import Code, Conflict, Done, Failed, Stale
+from kvstore.cluster.operations import Code, Conflict, Done, Failed, Result, Stale
 from kvstore.cluster.records import pack_version
 from kvstore.cluster.topology.document import Node, Topology
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.membership.topology_record import TopologyRecord
 from kvstore.wire.protocol import Request, Response
-
-if TYPE_CHECKING:
-    from kvstore.cluster.operations import Result
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,7 +1,5 @@
 """Callers of `update` on one key take turns, so each makes only one or two attempts."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context

@@ -1,29 +1,22 @@
 """Watches of a client that reaches the nodes only at the addresses in its URL."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from kvstore.client import AsyncClient, ClientCore
+from kvstore.client import AsyncClient, AsyncWatch, ClientCore
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.http.cluster_client import ClusterClient
 from kvstore.node import watch_relay
 from kvstore.node.watching import HEARTBEAT_MS
-from tests.support.cluster_harness import SLOT_COUNT, running_cluster
+from tests.support.cluster_harness import SLOT_COUNT, Cluster, running_cluster
 from tests.support.narrow_link import narrow_link
 from tests.support.node_harness import HOST
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.client import AsyncWatch
-    from tests.support.cluster_harness import Cluster
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,10 +1,8 @@
 """The frames that a node sends to a watcher."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
@@ -21,9 +19,6 @@ from kvstore.node.watch_index import WatchIndex
 from kvstore.wire.protocol import FROM_NOW, Refused, SlotChanged, SlotTold, Watch, Watched
 from tests.support.node_harness import SLOT_COUNT, Harness, Wire, running, working
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = pytest.mark.virtual_time
 

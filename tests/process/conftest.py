@@ -1,23 +1,17 @@
 """One cluster for all tests without faults, and one for those that only kill and freeze nodes."""
 
-from __future__ import annotations
-
 import signal
+from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
+from kvstore.client import Client
 from tests.support.cluster_processes import running_cluster, sees_all_alive
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.cli.local.local_cluster import LocalCluster
-    from kvstore.client import Client
 
 _shared: dict[str, LocalCluster] = {}
 _running = ExitStack()

@@ -1,20 +1,18 @@
 """The recipes on a store in this process; tests/process/recipes has kills and freezes."""
 
-from __future__ import annotations
-
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import kvstore
-from kvstore import recipes
+from kvstore import Client, recipes
 from kvstore.errors import AuthError, BadRequest, OutcomeUnknown, SlowWatcher, Unavailable
 from kvstore.recipes.fence import acquire_with_fence
 from kvstore.recipes.same_slot import list_keys
@@ -22,11 +20,6 @@ from kvstore.recipes.sync import line, rate_limit
 from kvstore.recipes.sync.semaphore import SAMPLE_PLACES
 from kvstore.values.codec import version_from_text
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore import Client
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,5 @@
 """What most tests of the gateway begin with."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 

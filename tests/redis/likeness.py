@@ -7,25 +7,21 @@ The answers of a real server are recorded in `tests/redis/answers`. To record th
 example after a change of the forms: ``python -m tests.redis.likeness``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
 import re
 import shutil
 import tempfile
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hiredis
 
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
 
 ANSWERS = Path(__file__).with_name("answers")
 

@@ -3,8 +3,6 @@
 Like a node, it serves a read in slices, commits a batch atomically, and queues turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Access tokens of the cluster as passwords."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack, asynccontextmanager

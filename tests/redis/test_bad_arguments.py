@@ -1,7 +1,5 @@
 """Whatever the arguments of a command are, its error says what is wrong with them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Times to live follow the nodes' clocks, whatever the date on the gateway's machine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Lua's `cmsgpack` on edge cases, with the answers that Redis 7.0 gives."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.redis.errors import RedisError

@@ -1,7 +1,5 @@
 """Large collections at a gateway that has read nothing: few requests, and no lost attempts."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """Single commands, with the answers that Redis gives."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

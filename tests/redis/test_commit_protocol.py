@@ -5,8 +5,6 @@ Then the faults stop, and every kind of command must succeed at a slow gateway, 
 writes the same keys without a pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

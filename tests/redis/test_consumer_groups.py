@@ -1,7 +1,5 @@
 """Consumer groups at work: waiting consumers, several gateways, and ids that only grow."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

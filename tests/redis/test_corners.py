@@ -1,7 +1,5 @@
 """Rare arguments and combinations, in which the gateway must do what Redis does."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import shlex

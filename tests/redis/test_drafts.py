@@ -1,7 +1,5 @@
 """Collections that are stored before their key, because one batch cannot hold them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that arrive before a half-close or before invalid input, compared with Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

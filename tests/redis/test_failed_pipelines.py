@@ -1,7 +1,5 @@
 """Commands of a pipeline run together. If that fails, each still gets one reply, and runs once."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """FLUSHDB ends what it has begun, and spares what is written after its answer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

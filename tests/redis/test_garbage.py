@@ -1,7 +1,5 @@
 """Pages that nobody needs are found and removed, wherever they come from."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Commands through a gateway, as a program with redis-py sees them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

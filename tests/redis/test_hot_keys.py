@@ -1,7 +1,5 @@
 """Only the commands that use a hot key take turns."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest.mock import AsyncMock

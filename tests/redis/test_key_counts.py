@@ -1,7 +1,5 @@
 """The estimate of ``INFO keyspace``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

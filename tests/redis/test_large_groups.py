@@ -1,7 +1,5 @@
 """Many clients at the same moment: their changes need not fit into one batch."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Gateways with different `--spread` lists never serve the same database."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

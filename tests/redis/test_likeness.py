@@ -1,7 +1,5 @@
 """The gateway answers as Redis does."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import islice
 

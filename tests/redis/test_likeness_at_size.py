@@ -4,8 +4,6 @@ One gateway fills the keys. The commands go to another one, which has read none 
 to both in turn. In the end all keys must have the same content as in Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from itertools import cycle, islice, product

@@ -1,7 +1,5 @@
 """Collections of several pages, with short and long members."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

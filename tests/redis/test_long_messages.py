@@ -1,7 +1,5 @@
 """Published messages that are too long for the notification record."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The Lua of scripts, with the answers that Redis 7.0 gives."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import suppress
 

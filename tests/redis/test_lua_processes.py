@@ -1,7 +1,5 @@
 """Real Lua processes that exit, are killed, cannot start, or lose their client."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

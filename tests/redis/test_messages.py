@@ -1,7 +1,5 @@
 """As in Redis, channels belong to no database."""
 
-from __future__ import annotations
-
 import pytest
 from redis.exceptions import ResponseError
 

@@ -1,7 +1,5 @@
 """Clients that send what no library does, while the commands of others go on."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Patterns match what Redis 7 matches, and none takes long."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """What a client may send, and in which parts it may arrive."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

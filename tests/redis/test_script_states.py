@@ -5,8 +5,6 @@ step the seed can decide whether one answers, stays silent or dies, and whether 
 or another writer changes a key. After the faults, every remaining call must end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from random import Random

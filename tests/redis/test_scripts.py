@@ -1,7 +1,5 @@
 """Scripts of one client beside the commands of others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

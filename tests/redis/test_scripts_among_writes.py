@@ -1,7 +1,5 @@
 """A transaction ends although its scripts leave their group, and all its commands run again."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

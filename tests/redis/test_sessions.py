@@ -1,7 +1,5 @@
 """What a connection keeps from one command to the next, and what it may do to others."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from types import SimpleNamespace

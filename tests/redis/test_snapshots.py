@@ -1,7 +1,5 @@
 """Reads of many keys see one point in time, although a node serves them in slices."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """Pipelines in a spread database take few requests, and their commands take effect in order."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Thousands of keys, items or members in one command: it is still one atomic change."""
 
-from __future__ import annotations
-
 import pytest
 from redis.exceptions import ResponseError
 

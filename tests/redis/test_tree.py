@@ -1,7 +1,5 @@
 """The trees behind collections, against a plain list or dict."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Turns and the lock of a partition."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from unittest.mock import AsyncMock

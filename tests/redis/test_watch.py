@@ -1,7 +1,5 @@
 """WATCH: a transaction is refused after any change of a watched key."""
 
-from __future__ import annotations
-
 import pytest
 from redis.exceptions import WatchError
 

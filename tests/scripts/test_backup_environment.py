@@ -1,7 +1,5 @@
 """The variables of the nightly backup, when a later run of the bootstrap script changes them."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts.bootstrap.install_node import backup_environment

@@ -1,7 +1,5 @@
 """The lists of machines that `bootstrap_cluster.sh --hosts` reads or refuses."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

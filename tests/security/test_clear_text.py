@@ -1,7 +1,5 @@
 """A token never leaves the machine in clear text, whatever addresses the cluster names."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

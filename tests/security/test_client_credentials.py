@@ -1,8 +1,6 @@
 """How clients find their token, and what they say if the cluster does not use TLS."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -10,9 +8,6 @@ import kvstore
 from kvstore.client.address import parse_url
 from tests.support.node_harness import HOST, running
 from tests.support.virtual_time import to_virtual_thread
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.virtual_time
 

@@ -1,7 +1,5 @@
 """The tokens for Prometheus and backups, made and used with the commands of the manual."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

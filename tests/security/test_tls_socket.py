@@ -1,7 +1,5 @@
 """The blocking client's connections with TLS."""
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`kvstore tokens`: its refusals, and its results while connections break."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,14 +1,14 @@
 """Which errors end a node's process, and which do not."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
 import signal
 import sys
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -28,10 +28,6 @@ from kvstore.storage.datadir import DataDir, DataDirError
 from kvstore.storage.engine import EngineError, EngineSyncError, TableDamage
 from tests.support.http_harness import serving
 from tests.support.node_harness import running
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """Settings: which source has priority, and that each error names the place and the remedy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The plan of `kvstore serve --processes`, and its supervision of small stand-ins for nodes."""
 
-from __future__ import annotations
-
 import os
 import sys
 

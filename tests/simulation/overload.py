@@ -6,8 +6,6 @@ Calls arrive at a fixed rate, whether or not earlier ones have ended. Near its c
 either keeps up or collapses, so judge a change on several CPU shares and seeds.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from statistics import mean
 from typing import NamedTuple

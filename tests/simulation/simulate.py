@@ -4,8 +4,6 @@ The ratio of simulated to real time is virtual seconds per CPU second of one pro
 including all checks. Two processes on two cores do twice as much in an hour.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import sys

@@ -4,8 +4,6 @@ A cell reports through its output, which also has the output of the commands tha
 warning counts only if a user would see it. `Cell` is the side that prints, and `Observer` reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import queue

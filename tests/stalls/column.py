@@ -4,8 +4,6 @@
 whatever reason, the kernel ends all processes that it has started.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import logging

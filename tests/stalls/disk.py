@@ -4,8 +4,6 @@ The processes inherit the patch, because they are forks. `strace` would also rea
 threads, but under this load it slows all system calls so much that n3 counts as dead.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

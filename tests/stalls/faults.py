@@ -1,7 +1,5 @@
 """The columns of the table: the ways in which a peer fails without closing its connections."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from math import inf

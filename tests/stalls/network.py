@@ -7,8 +7,6 @@ Programs on one machine reach each other without a link, as they do through 127.
 All this happens in a network namespace of its own, so the host's network never changes.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

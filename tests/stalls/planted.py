@@ -1,7 +1,5 @@
 """Stalls of release 0.8, to plant again. Each must fail its cell: `stalls --plants`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Every process is a fork. That saves the time for imports, and it inherits a plan
 process that starts others must have no threads yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The servers and the data that the rows of one column use. Only what they need is started."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

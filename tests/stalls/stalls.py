@@ -6,8 +6,6 @@ Each column gets new clusters, and its cells run at once (`column`). `verdicts`
 has the rules.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

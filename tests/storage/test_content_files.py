@@ -1,7 +1,5 @@
 """The content of a part lies in a file of its own, and nothing above the store notices."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import mmap
@@ -9,7 +7,8 @@ import os
 import resource
 import signal
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -21,10 +20,6 @@ from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.tick_store import TickStore
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 PART = PARTS + b"1f.a0-7.00000000"
 CONTENT = os.urandom(300_000)

@@ -1,13 +1,11 @@
 """When a disk counts as full, without rapid changes around the limit."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -24,9 +22,6 @@ from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.tick_store import TickStore
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 MIB = 1_048_576
 

@@ -1,7 +1,5 @@
 """Stores of all releases open completely: `stores/` has a small directory of each format."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

@@ -1,26 +1,19 @@
 """A callback means that the write is durable. Callbacks run in order, on the loop, never after an
 error."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import EngineError, Table
+from kvstore.storage.engine import Batch, EngineError, Table
 from kvstore.storage.group_commit import Commit, GroupCommit, ImmediateCommit
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from kvstore.storage.engine import Batch
 
 
 class SteppedEngine(MemoryEngine):

@@ -1,7 +1,5 @@
 """Encoded keys sort like their numbers, and the stores of other members are refused."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

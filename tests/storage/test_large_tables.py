@@ -1,7 +1,5 @@
 """A get reads a few blocks, however large the filters and indexes of the table files are."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from random import Random

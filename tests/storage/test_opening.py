@@ -1,11 +1,9 @@
 """A directory with the store of another member is refused with a reason, and left unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -17,14 +15,9 @@ from kvstore.storage.datadir import DataDir
 from kvstore.storage.engine import Table
 from kvstore.storage.opening import open_store
 from kvstore.storage.rocksdb import RocksEngine
-from tests.support.cluster_harness import all_at, running_cluster
+from tests.support.cluster_harness import Site, all_at, running_cluster
 from tests.support.node_harness import CACHE_BYTES, CLUSTER_NAME
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.cluster_harness import Site
 
 pytestmark = pytest.mark.virtual_time
 

@@ -4,14 +4,12 @@ The logs are those of a killed writer. There are two of them, because a table wa
 between.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -19,9 +17,6 @@ from kvstore.storage.engine import EngineCorruption, Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.store_check import check_store
 from kvstore.storage.synced_mark import MARK_NAME
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BATCHES = 300
 WRITER = f"""

@@ -1,8 +1,7 @@
 """A generation of a slot is dropped completely, however large it is, with its pending writes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -12,10 +11,6 @@ from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.rocksdb_scans import SKIPPED_KEYS_MAX
 from kvstore.storage.tick_store import TickStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 SLOT, OTHER = 7, 8
 

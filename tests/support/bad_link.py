@@ -3,8 +3,6 @@
 Many kernels lack netem. So the node's packets pass two TAP devices, and a thread between them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import selectors

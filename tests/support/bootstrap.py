@@ -1,7 +1,5 @@
 """Runs the bootstrap script for tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,26 +1,20 @@
 """Several real nodes in one event loop, with real sockets and files, which can stop and return."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.cluster.topology.document import Node as Member
+from kvstore.cluster.topology.document import Topology
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
 from kvstore.node.startup import Startup
+from kvstore.security.node_security import NodeSecurity
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.opening import open_store
 from tests.support.node_harness import CACHE_BYTES, CLUSTER_NAME, HOST, reserved_port
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.security.node_security import NodeSecurity
 
 SLOT_COUNT = 16
 

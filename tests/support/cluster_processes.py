@@ -1,27 +1,22 @@
 """Starts real node processes for tests."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal
 import subprocess
 import sys
 import urllib.request
+from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from kvstore.cli.main import main
 from tests.support.local_clusters import new_cluster, running
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 SPARE = 3
 """Additional ports for nodes that join."""

@@ -1,12 +1,11 @@
 """The keys of an imitated node in a dict: all operations, with conditions, expiry and their ids."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgpack
 
+from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.operations import (
     KEEP_TTL_MS,
     PRESENT,
@@ -38,11 +37,6 @@ from kvstore.cluster.records import (
     pack_version,
     record_version,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import Ballot
 
 
 class DictStore:

@@ -1,19 +1,14 @@
 """Disks that are small, or that fail when they are synced. Root is needed to mount them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 RAM_BYTES = 48 << 20
 DISK_BYTES = 4 << 30

@@ -1,7 +1,5 @@
 """Finds the blocks of code in a page of the manual, and runs them as they are pasted."""
 
-from __future__ import annotations
-
 import codeop
 import io
 import re

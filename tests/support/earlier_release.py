@@ -1,7 +1,5 @@
 """The source of an earlier release, from the history of this checkout."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

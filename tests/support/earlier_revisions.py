@@ -1,7 +1,5 @@
 """What earlier releases stored for a revision of a model."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -6,8 +6,6 @@ happens to it. Operation ids are remembered as in the key log, so a retry gets t
 first attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import threading

@@ -4,12 +4,10 @@ It carries out every operation (`dict_store`). So a port that is tested with it 
 a real cluster. Set `fail` to inject faults.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import cache
 from random import Random
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -53,9 +51,6 @@ from kvstore.security.access import EVERYTHING, Access, Gate
 from kvstore.security.node_security import NodeSecurity
 from kvstore.wire.protocol import Request, Response, RouteNode, Routes, SlotTold, Watch, Watched
 from tests.support.dict_store import DictStore
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 BALLOT = Ballot(1, 7)
 

@@ -6,21 +6,17 @@ Bytes are those of the product's frames, without TCP and IP headers. A seed give
 every machine.
 """
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.gossip.members import MemberState
+from kvstore.cluster.gossip.messages import GossipMessage
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.node_protocol import Gossip
 from tests.support.gossip_cluster import GossipCluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.gossip.messages import GossipMessage
 
 EPOCH = 1_000
 SETTINGS = SwimSettings()

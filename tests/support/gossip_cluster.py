@@ -5,20 +5,15 @@ were planned, so a seed always gives the same run. As in `kvstore.node.gossip`, 
 when it has something due, and at most every `TICK_MS_MIN`.
 """
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.gossip.members import MemberState
+from kvstore.cluster.gossip.messages import GossipMessage
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Swim
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.gossip.messages import GossipMessage
 
 TICK_MS_MIN: Final = 10
 SETTINGS: Final = SwimSettings()

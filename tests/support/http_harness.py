@@ -1,24 +1,18 @@
 """A real HTTP listener in front of a `FakeNode`, and a client that sends exactly the given
 bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from ssl import SSLContext
+from typing import Any
 
 from kvstore.common.traffic import Metrics
-from kvstore.http import App, HttpSettings, start_http
+from kvstore.http import App, HttpRunner, HttpSettings, start_http
+from kvstore.node.node import Node
 from tests.support.fake_node import FakeNode
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-    from ssl import SSLContext
-
-    from kvstore.http import HttpRunner
-    from kvstore.node.node import Node
 
 
 @dataclass(frozen=True)

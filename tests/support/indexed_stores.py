@@ -1,7 +1,5 @@
 """Real stores with an ordered index, and the truth with which their sorted pages are compared."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager, suppress
 from random import Random

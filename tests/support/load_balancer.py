@@ -1,26 +1,20 @@
 """Run nginx or HAProxy with its file from `deploy/`, in which only addresses and paths change."""
 
-from __future__ import annotations
-
 import re
 import resource
 import shutil
 import socket
 import subprocess
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from kvstore.cli.local.local_cluster import HOST
+from kvstore.cli.local.local_cluster import HOST, LocalCluster
 from kvstore.errors import SetupError
 from tests.support.local_clusters import READY_TIMEOUT_S, free_ports
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 FILES: Final = {
     "haproxy": ROOT / "deploy/haproxy.cfg",

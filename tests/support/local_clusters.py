@@ -1,23 +1,19 @@
 """Temporary clusters for benchmarks, which are stopped whatever happens."""
 
-from __future__ import annotations
-
 import atexit
 import signal
 import socket
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, Protocol
+from pathlib import Path
+from types import FrameType
+from typing import Final, Protocol
 
 import click
 
 from kvstore.cli.local.local_cluster import HOST, LocalCluster
 from tests.support.network_namespaces import host_network
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-    from types import FrameType
 
 NODES: Final = 3
 READY_TIMEOUT_S: Final = 120.0

@@ -1,7 +1,5 @@
 """Runs `kvstore up` for tests, with or without a terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re
@@ -10,14 +8,12 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from tests.support.local_clusters import free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 class Up:

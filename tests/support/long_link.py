@@ -1,17 +1,13 @@
 """A link between a client and a node: long, narrow, or forgotten by a NAT on its way."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
+from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from tests.support.fake_cluster import FakeCluster
 
 FLIGHT_BYTES = 14_000
 """What TCP sends before the first acknowledgement; the next flight is twice as large."""

@@ -1,7 +1,5 @@
 """Starts replicas and gateways as real processes, with a small engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

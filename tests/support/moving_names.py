@@ -6,8 +6,6 @@ has vanish, as on the way to a machine that is gone. ``/etc/hosts`` is a file of
 the name server never answers. The machine itself notices nothing of all this.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

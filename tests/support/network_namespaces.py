@@ -10,20 +10,16 @@ lose only the packets from one node to another, the sender's neighbour table get
 that does not exist. All this needs root, iproute2 and util-linux; see `available`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 SUBNET: Final = "198.18.77"
 """The first three parts of all addresses. They are reserved for benchmarks (RFC 2544)."""

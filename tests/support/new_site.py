@@ -1,7 +1,5 @@
 """Three new machines and an operator's checkout, where the manual for production begins."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import contextmanager
 

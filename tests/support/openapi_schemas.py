@@ -1,7 +1,5 @@
 """The schemas of the OpenAPI document."""
 
-from __future__ import annotations
-
 from openapi_schema_validator import OAS31Validator
 
 from kvstore.http.openapi import document

@@ -1,17 +1,12 @@
 """The owner process of a shared store."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from kvstore.common.shared_directory import has_owner
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def owner_of(directory: Path) -> int:

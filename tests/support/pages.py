@@ -3,8 +3,6 @@
 A comment such as ``# until it says "yes"`` behind a command is obeyed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

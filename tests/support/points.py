@@ -1,7 +1,5 @@
 """Continuous backups: round by round in this process, or as the real command."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,14 +1,10 @@
 """Observe the processes that a benchmark measures. Linux only."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalNode
+from kvstore.cli.local.local_cluster import LocalNode
 
 
 def pid_of(node: LocalNode) -> int:

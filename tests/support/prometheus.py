@@ -1,7 +1,5 @@
 """A real Prometheus with the rules of `deploy/prometheus`; only their waiting times are cut."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

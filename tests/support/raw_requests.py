@@ -1,20 +1,14 @@
 """Sends requests to one chosen node of a cluster in this process."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.cluster.operations import Operation
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.wire.protocol import Request, Response
-from tests.support.cluster_harness import SLOT_COUNT
+from tests.support.cluster_harness import SLOT_COUNT, Cluster, Site
 from tests.support.waiting import WAIT_S, until
-
-if TYPE_CHECKING:
-    from kvstore.cluster.operations import Operation
-    from tests.support.cluster_harness import Cluster, Site
 
 RAW = msgspec.Raw(msgspec.msgpack.encode("value"))
 

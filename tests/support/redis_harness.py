@@ -1,22 +1,15 @@
 """A gateway on a cluster of one real node, and real Redis clients that connect to it."""
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from redis.asyncio import Redis
 
 from kvstore.client.address import parse_url
 from kvstore.redis.server import RedisServer
-from tests.support.cluster_harness import running_cluster
+from tests.support.cluster_harness import Cluster, running_cluster
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.support.cluster_harness import Cluster
 
 
 class Gateways:

@@ -1,7 +1,5 @@
 """Starts `kvstore redis` as a real process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import contextmanager

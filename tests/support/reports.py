@@ -1,7 +1,5 @@
 """A made-up report of a node."""
 
-from __future__ import annotations
-
 from kvstore.node.status.cluster_report import ClusterReport, NodeRow
 
 REPORT = ClusterReport(

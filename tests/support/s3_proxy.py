@@ -1,7 +1,5 @@
 """A reverse proxy in front of a real S3 server, which imitates faults and other servers."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection

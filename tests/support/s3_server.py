@@ -1,7 +1,5 @@
 """Real S3 servers on loopback, and the environment that points clients only at them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

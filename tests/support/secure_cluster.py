@@ -1,22 +1,15 @@
 """Start a new cluster on this machine, with or without TLS, as operators do."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from pathlib import Path
 
-from kvstore.cli.local.local_cluster import HOST
+from kvstore.cli.local.local_cluster import HOST, LocalCluster
 from kvstore.client.credentials import ClientCredentials
 from kvstore.errors import SetupError
 from tests.support.local_clusters import READY_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 
 def make_certificates(folder: Path, hosts: Iterable[str] = (HOST,)) -> None:

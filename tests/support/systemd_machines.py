@@ -6,8 +6,6 @@ has only ``/usr`` and Python, and cannot change them. It is reached as through s
 Debian with Python, but without pip. All share ``/backups``, as they would a mounted bucket.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

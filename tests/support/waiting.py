@@ -1,14 +1,8 @@
 """Wait for what a test means to wait for, however busy the machine is."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+from collections.abc import Callable
 
 WAIT_S = 100.0
 """For anything that must happen. Only a failing test waits so long."""

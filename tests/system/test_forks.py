@@ -1,7 +1,5 @@
 """Children that are forked in C, as by uWSGI, so that no hook of `os.register_at_fork` runs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from textwrap import dedent

@@ -5,18 +5,14 @@ package, and of each test file that imports or names it, directly or through a h
 Tests that reach the file only through other source files are left to ``make test``.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys
+from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 WITH_LONG_TESTS: Final = "not longest and not libraries and not machines and not engine"
 NO_TESTS_STATUS: Final = 5

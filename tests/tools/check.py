@@ -5,8 +5,6 @@ not stop the others. A part that cannot run on this machine counts as failed: it
 be skipped. Each run takes new seeds, and keeps its logs in a folder of its own under ``var/check``.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import re
@@ -15,16 +13,14 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tests.support import network_namespaces, systemd_machines
 from tests.support.paths import ROOT
 from tests.vms import disk
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 SEED: Final = random.randrange(10**6, 10**9)
 

@@ -1,7 +1,5 @@
 """Run the quick tests, and print the line coverage of each package."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

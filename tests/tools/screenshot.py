@@ -3,8 +3,6 @@
 python -m tests.tools.screenshot
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -2,10 +2,11 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
 import pytest
@@ -26,9 +27,6 @@ from kvstore.values.codec import (
     version_from_text,
     version_to_text,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 WEST = timezone(timedelta(hours=-5))
 SCALARS = (

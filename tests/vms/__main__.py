@@ -3,8 +3,6 @@
 `disk` builds the guests' disk. Each of the `parts` then gets a `lab`, and runs its `steps` there.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -1,7 +1,5 @@
 """An S3 server in the lab, with the bucket that the manual's examples use."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import kvstore

@@ -8,8 +8,6 @@ the pods. And it puts the files of each container image on the disk unpacked: th
 has just a marker, and ``fill-image`` moves the files there once a guest has loaded it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import io

@@ -9,8 +9,6 @@ A power failure kills QEMU: the disk keeps what the guest's kernel has written, 
 page cache.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

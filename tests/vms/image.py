@@ -3,8 +3,6 @@
 No registry can be reached, so Debian with its own Python stands in for the base image.
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import Final
 

@@ -4,8 +4,6 @@ The manifests get the image's name, and requests that fit into one guest. Their 
 timeouts stay as they are.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import takewhile

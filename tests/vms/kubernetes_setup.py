@@ -4,8 +4,6 @@ The control plane and CoreDNS run in the lab without emulation. The lab resolves
 pods as a pod of the namespace ``default`` does.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

@@ -8,8 +8,6 @@ A lab outlives the command that starts it, so later commands can use its guests.
 namespace: when its first process is killed, the kernel ends all the others.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Follow ``docs/operate/production.md`` on three guests with systemd and sshd."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.support.waiting import wait_for

@@ -1,7 +1,5 @@
 """The parts of the check. Inside a part's lab, this program runs the named steps, or all."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

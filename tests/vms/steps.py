@@ -1,7 +1,5 @@
 """Run one step of a part under a writing client, and judge it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from enum import Enum, auto

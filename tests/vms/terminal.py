@@ -1,7 +1,5 @@
 """The operator's terminal in a lab. It takes commands from the manual, and logs each one."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ appended to a file, the ledger. So each step also checks the writes of all earli
 of an earlier command.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

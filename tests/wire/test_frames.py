@@ -1,7 +1,5 @@
 """Any received bytes give frames, nothing yet, or a `FrameError`, and never take much memory."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import tracemalloc

@@ -1,7 +1,5 @@
 """Compressed frames between nodes: smaller, unchanged after unpacking, and limited in size."""
 
-from __future__ import annotations
-
 import random
 import zlib
 

@@ -5,18 +5,14 @@ comparisons with the previous base and the next. Each base begins a *generation*
 file that is not read during a whole generation is dropped.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import threading
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING, Any, cast
+from typing import IO, Any, cast
 
 from kvstore.backup.folders.names import INDEXES, PIECES
-
-if TYPE_CHECKING:
-    from kvstore.backup.folders.protocol import BackupFolder
+from kvstore.backup.folders.protocol import BackupFolder
 
 
 class DownloadCache:

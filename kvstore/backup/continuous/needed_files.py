@@ -4,18 +4,12 @@ Another program, such as a clean-up job or a bucket's lifecycle rule, may delete
 point could then be restored. Their names are kept in memory, so a check downloads nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from kvstore.backup.catalog import find_backups
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.backup.formats.deltas import Delta, Point
+from kvstore.backup.folders.protocol import BackupFolder
+from kvstore.backup.formats.deltas import Delta, Point
 
 
 class NeededFiles:

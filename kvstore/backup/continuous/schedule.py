@@ -1,11 +1,7 @@
 """When a continuous backup takes a round, a base or a new chain, and which bases it keeps."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
+from typing import Final
 
 DAY_S: Final = 86_400
 

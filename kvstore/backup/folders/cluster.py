@@ -7,25 +7,20 @@ A cluster refuses such a transaction if it is the cluster's first one and a node
 exceeds 1 MiB. Then the lock is checked before and after the change.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 from kvstore import recipes
 from kvstore.backup.folders.names import SUBFOLDERS
 from kvstore.backup.folders.protocol import FolderBusy, lock_lost
+from kvstore.client import Client, Transaction
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.recipes import Lease, LeaseLost, NotAcquired
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from kvstore.client import Client, Transaction
-
-    _Change = Callable[[Client | Transaction], None]
+type _Change = Callable[[Client | Transaction], None]
 
 DELETES_PER_TRANSACTION: Final = 50
 LEASE_S: Final = 10.0

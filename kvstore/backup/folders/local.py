@@ -1,11 +1,10 @@
 """A backup folder in a local directory."""
 
-from __future__ import annotations
-
 import os
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 from uuid import uuid4
 
 from kvstore.backup.folders.names import CHANGES, MARKER, SUBFOLDERS, UNFINISHED, is_generated
@@ -14,9 +13,6 @@ from kvstore.errors import SetupError
 from kvstore.system.file_locks import LockFile
 from kvstore.system.files import release_pages, replacing, sync_file, sync_folder
 from kvstore.system.paths import exists
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 
 class LocalFolder:

@@ -16,8 +16,6 @@ The folder may also hold files of other programs. Only files with names that som
 are ever deleted (`is_generated`).
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

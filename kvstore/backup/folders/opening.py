@@ -1,25 +1,19 @@
 """Opens the kind of backup folder that a path or URL names."""
 
-from __future__ import annotations
-
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvstore.backup.folders.cluster import ClusterFolder
 from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.folders.protocol import BackupFolder
 from kvstore.backup.folders.urls import parse_bucket_url, parse_file_url
 from kvstore.client import connect
 from kvstore.common.names import is_url
 from kvstore.common.setting_values import user_path
 from kvstore.errors import TOKEN_PATTERN, BadRequest, SetupError
 from kvstore.system.paths import is_file
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.backup.folders.protocol import BackupFolder
 
 
 def open_folder(

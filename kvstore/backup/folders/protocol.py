@@ -1,19 +1,14 @@
 """The interface of all kinds of backup folder, and functions that need only this interface."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import IO, TYPE_CHECKING, Protocol
+from contextlib import AbstractContextManager, contextmanager
+from typing import IO, Protocol
 
 from kvstore.backup.folders.names import ENDING, MARKER, SUBFOLDERS
 from kvstore.errors import SetupError, Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from contextlib import AbstractContextManager
 
 
 class FolderUnavailable(Unavailable):

@@ -5,11 +5,10 @@ provider takes the function that starts the process as an argument. So two provi
 chain are replaced: that of the profile, and that of a role, whose source profile can name one.
 """
 
-from __future__ import annotations
-
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psutil
 from botocore.credentials import (
@@ -19,9 +18,6 @@ from botocore.credentials import (
     ProfileProviderBuilder,
 )
 from botocore.exceptions import CredentialRetrievalError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 TIMEOUT_S: Final = 30.0
 """Not shorter, because any faster process is fast enough to keep the folder's lock."""

@@ -10,27 +10,23 @@ Nothing can interrupt another thread's wait for a silent server. So each attempt
 thread, which is left to time out if the request is cancelled.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import os
 import socket
 import sys
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, Final
+from threading import Event
+from typing import Any, Final
 
 from botocore import exceptions
 from botocore.httpsession import URLLib3Session
 from botocore.utils import get_environ_proxies
 
 from kvstore.common.threads import on_daemon_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from threading import Event
 
 TIMEOUT_S: Final = 15.0
 """An attempt fails after this time without progress."""

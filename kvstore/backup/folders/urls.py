@@ -3,8 +3,6 @@
 The bootstrap script imports this module, so it needs only the standard library.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.request import url2pathname
 

@@ -6,11 +6,10 @@ delta says all that is needed to choose a point, so a listing is enough to plan 
 The *marker* identifies such a folder.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -18,9 +17,6 @@ from kvstore.backup.folders.names import CHANGES, DELTA_NAME, MARKER
 from kvstore.backup.folders.protocol import BackupFolder, read_ahead
 from kvstore.backup.formats.encoding import DECODING_ERRORS, compress, decompress, reading
 from kvstore.errors import CorruptValue, SetupError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 CONTINUOUS_FORMAT: Final = 3
 NO_PARENT: Final = "0" * 16

@@ -6,11 +6,10 @@ that slows down all later code of the thread. So ISA-L only compresses, which on
 does. Decompression and checksums also run in users' programs, and use zlib-ng.
 """
 
-from __future__ import annotations
-
 import zlib
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgpack
 import msgspec
@@ -18,10 +17,6 @@ from isal import igzip
 from zlib_ng import gzip_ng, zlib_ng
 
 from kvstore.errors import CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 Row = tuple[bytes, bytes]
 """A key and its record, as nodes store it (`cluster.records`)."""

@@ -7,23 +7,24 @@ further on end at the same keys as before, have the same digests, and need not b
 Readers rely only on the index, so the sizes here may change without a new format.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from mmh3 import mmh3_32_uintdigest
 
 from kvstore.backup.folders.names import INDEXES, PIECES
-from kvstore.backup.formats.encoding import compress, decode_rows, decompress, encode_rows, reading
+from kvstore.backup.folders.protocol import BackupFolder
+from kvstore.backup.formats.encoding import (
+    Row,
+    compress,
+    decode_rows,
+    decompress,
+    encode_rows,
+    reading,
+)
 from kvstore.errors import CorruptValue
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.backup.formats.encoding import Row
 
 PIECE_BYTES_MIN: Final = 1 << 20
 """Smaller pieces would mean more files, and each file costs a sync or a request to a bucket."""

@@ -8,37 +8,36 @@ Records have no time of writing. So for a time that no round covers, the only th
 known is whether the store differs from the point now.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Iterable, Iterator
+from datetime import datetime
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from kvstore.backup.continuous.schedule import GAP_S
-from kvstore.backup.formats.deltas import time_text
+from kvstore.backup.formats.deltas import Point, time_text
+from kvstore.backup.formats.encoding import Row
+from kvstore.backup.formats.metadata import Backup
+from kvstore.backup.history import History
 from kvstore.backup.reader import Reader
 from kvstore.backup.surplus import scan_heads
 from kvstore.cli.backups.output import warn
-from kvstore.client import ClientCore
-from kvstore.client.lowlevel import AsyncDriver, Send, StreamTransport, cluster_time, run_flow
+from kvstore.client import Client, ClientCore
+from kvstore.client.lowlevel import (
+    AsyncDriver,
+    Send,
+    StreamTransport,
+    Target,
+    cluster_time,
+    run_flow,
+)
 from kvstore.cluster.records import expires_at_ms, record_version
 from kvstore.errors import SetupError, Unavailable
 from kvstore.node.status.status_records import BackupPoint
 from kvstore.wire.protocol import Report, ReportQuery
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from datetime import datetime
-
-    from kvstore.backup.formats.deltas import Point
-    from kvstore.backup.formats.encoding import Row
-    from kvstore.backup.formats.metadata import Backup
-    from kvstore.backup.history import History
-    from kvstore.client import Client
-    from kvstore.client.lowlevel import Target
 
 LATE_ROUND_WAIT_S: Final = 5.0
 """How long to wait for an overdue round. A round is reported only when it is complete."""

@@ -1,33 +1,26 @@
 """`kvstore backup --every`: holds the folder's lock, runs the writer, and handles signals."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from datetime import UTC, datetime
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from kvstore.backup.continuous import schedule
 from kvstore.backup.continuous.writer import STOP_TIMEOUT_S, Writer
-from kvstore.backup.folders.protocol import FolderBusy, LockLost
+from kvstore.backup.folders.protocol import BackupFolder, FolderBusy, LockLost
 from kvstore.backup.nodes import Nodes
 from kvstore.cli.backups.output import warn
 from kvstore.cli.output import Duration, ExitStatus
+from kvstore.client.lowlevel import Target
 from kvstore.errors import KVError, OutcomeUnknown, Unavailable
 from kvstore.system.signals import sigterm_as_interrupt
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.client.lowlevel import Target
 
 EXIT_TIMEOUT_S: Final = STOP_TIMEOUT_S + 10
 """The time for the last round and for releasing the lock, after a signal."""

@@ -1,10 +1,8 @@
 """`kvstore history`: when keys changed, according to a continuous backup."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -12,21 +10,18 @@ from kvstore.backup import timeline
 from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.formats.deltas import time_text
 from kvstore.backup.history import History
+from kvstore.backup.timeline import PointChanges
 from kvstore.cli.backups.output import ERRORS_SHOWN_MAX, warn
-from kvstore.cli.backups.points import LATEST, PointType
+from kvstore.cli.backups.points import LATEST, AtOption, PointType
 from kvstore.cli.formats import entry_object
 from kvstore.cli.help_layout import Command
 from kvstore.cli.key_options import PrefixOption
 from kvstore.cli.output import ExitStatus, output_option
 from kvstore.cli.progress import Display
 from kvstore.cli.text import key_argument, preview, shown, write_line
+from kvstore.client import Key
+from kvstore.errors import CorruptValue
 from kvstore.values.json import dump_json
-
-if TYPE_CHECKING:
-    from kvstore.backup.timeline import PointChanges
-    from kvstore.cli.backups.points import AtOption
-    from kvstore.client import Key
-    from kvstore.errors import CorruptValue
 
 PROGRESS_EVERY_S: Final = 10.0
 TERMINAL_PROGRESS_EVERY_S: Final = 0.5

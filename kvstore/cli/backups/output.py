@@ -1,16 +1,12 @@
 """Messages that `kvstore backup` and `kvstore restore` share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from kvstore.backup.formats.metadata import Backup
 from kvstore.cli.output import ExitStatus
-
-if TYPE_CHECKING:
-    from kvstore.backup.formats.metadata import Backup
-    from kvstore.errors import CorruptValue
+from kvstore.errors import CorruptValue
 
 ERRORS_SHOWN_MAX: Final = 20
 PART_OF_A_TRANSACTION: Final = "only a part of a transaction across slots"

@@ -1,34 +1,26 @@
 """Lists, checks and chooses the points of a continuous backup, for `backup` and `restore`."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import click
 
 from kvstore.backup.continuous.verifying import verify
-from kvstore.backup.formats.deltas import read_marker, time_text, unix_time_advice
-from kvstore.backup.history import History
+from kvstore.backup.folders.protocol import BackupFolder
+from kvstore.backup.formats.deltas import Point, read_marker, time_text, unix_time_advice
+from kvstore.backup.formats.metadata import Backup
+from kvstore.backup.history import Base, History
 from kvstore.backup.overlay import merge
 from kvstore.cli.backups.output import ERRORS_SHOWN_MAX, warn
 from kvstore.cli.backups.restore_output import keys_text
 from kvstore.cli.output import Duration, ExitStatus, print_json, stderr_console
 from kvstore.cli.progress import Bar
-from kvstore.client.lowlevel import cluster_id_of, cluster_time, datetime_of, run_flow
+from kvstore.client import Client
+from kvstore.client.lowlevel import Target, cluster_id_of, cluster_time, datetime_of, run_flow
 from kvstore.errors import BadRequest, SetupError, Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.backup.folders.protocol import BackupFolder
-    from kvstore.backup.formats.deltas import Point
-    from kvstore.backup.formats.metadata import Backup
-    from kvstore.backup.history import Base
-    from kvstore.client import Client
-    from kvstore.client.lowlevel import Target
 
 LATEST: Final = "latest"
 AtOption = datetime | timedelta | int | Literal["latest"]

@@ -1,16 +1,11 @@
 """The `kvstore restore` commands that messages offer for copying into a shell."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from kvstore.backup.choice import Mode
-
-if TYPE_CHECKING:
-    from kvstore.backup.choice import Choice
+from kvstore.backup.choice import Choice, Mode
 
 
 class RestoreCommand(NamedTuple):

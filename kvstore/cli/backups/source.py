@@ -1,7 +1,5 @@
 """The options with which `get`, `scan` and `dump` read a backup instead of a store."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

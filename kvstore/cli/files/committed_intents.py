@@ -6,28 +6,23 @@ each intent that has a commit decision, and ignores all other intents. Nothing i
 disks.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import chain
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 from kvstore.cluster.records import decode_record
+from kvstore.cluster.replication.steps import CoordinationId
 from kvstore.cluster.replication.transaction_records import (
     INTENTS,
+    Decision,
+    Intent,
     decode_decision,
     decode_intent,
     finished_changes,
     is_committed_by,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from kvstore.cluster.replication.steps import CoordinationId
-    from kvstore.cluster.replication.transaction_records import Decision, Intent
 
 Row = tuple[bytes, bytes]
 """A key and its record."""

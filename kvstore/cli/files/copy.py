@@ -1,10 +1,8 @@
 """`kvstore cp`: copies files and folders to keys, and back."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,17 +11,13 @@ from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options, connect
 from kvstore.cli.progress import TransferBar
 from kvstore.cli.text import key_argument
+from kvstore.client import Client
 from kvstore.client.small_files import SmallWrites, open_ahead
 from kvstore.common.store_paths import PREFIX, check_names_no_cluster, key_of
 from kvstore.errors import BadRequest
 from kvstore.models.files import files_below
 from kvstore.system.files import can_be_path, ignores_case
 from kvstore.system.paths import is_dir
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.client import Client
 
 
 @click.command(

@@ -7,23 +7,17 @@ the user is asked for ``--delimiter``: a majority of rows would prove nothing.
 A tab that precedes the other candidates in every row is the delimiter, since keys have no tabs.
 """
 
-from __future__ import annotations
-
 import csv
 import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cli.files.mysql import Export
+from kvstore.cli.files.options import Options
 from kvstore.cli.files.rows import fits
-from kvstore.cli.files.source import LOOK_AHEAD_LINES, look_ahead
+from kvstore.cli.files.source import LOOK_AHEAD_LINES, Line, Source, look_ahead
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.cli.files.options import Options
-    from kvstore.cli.files.source import Line, Source
 
 DELIMITERS: Final = (",", ";", "\t", "|")
 TAB_SUFFIXES: Final = (".tsv", ".tab")

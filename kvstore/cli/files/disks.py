@@ -4,31 +4,23 @@ With ``--even-lost``, a damaged disk is read as far as possible. If its MANIFEST
 all its table files are read. If its list of slots is lost, the keys of its rows name the slots.
 """
 
-from __future__ import annotations
-
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from kvstore.cluster.ballot import NO_POSITION, Position
+from kvstore.cluster.ballot import NO_POSITION, NodeId, Position
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.replication.slot import SlotRow
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.replication.transaction_records import TRANSACTION_RECORDS
+from kvstore.cluster.topology.document import Topology
 from kvstore.errors import SetupError
 from kvstore.node.recovery import stored_rows, stored_slots, stored_topology
 from kvstore.storage import keyspace
-from kvstore.storage.engine import EngineError, Table
+from kvstore.storage.engine import Engine, EngineError, Table
 from kvstore.storage.opening import passes_check, read_all_tables, read_store
 from kvstore.storage.process_dirs import further_stores
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from contextlib import AbstractContextManager
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot import SlotRow
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.storage.engine import Engine
 
 
 class Disk(NamedTuple):

@@ -13,26 +13,21 @@ user is asked. Rows are never counted against each other.
 that text. So the word is text if the export also has ``\N``, and otherwise the user is asked.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.cli.files.rows import fits
 from kvstore.cli.files.source import (
     LOOK_AHEAD_LINES,
     ROW_BYTES_MAX,
+    Line,
     Unreadable,
     check_length,
     look_ahead,
 )
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator
-
-    from kvstore.cli.files.source import Line
 
 NULL: Final = "\ud800"
 """The placeholder for MySQL's ``\\N`` (NULL). Decoded text never has this lone surrogate."""

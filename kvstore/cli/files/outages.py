@@ -9,20 +9,15 @@ The client logs the cause when it retries. On a slow link, however, a single att
 whole time. So a thread reports the wait as well.
 """
 
-from __future__ import annotations
-
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvstore.client import Client
 from kvstore.client.delays import DelayLog
 from kvstore.client.lowlevel import extend_retries
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.client import Client
 
 RETRY_S: Final = 60.0
 """Covers a restart of the nodes, and is well below the five minutes in which an upload expires."""

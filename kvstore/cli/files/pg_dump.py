@@ -9,21 +9,15 @@ versions of pg_dump give the schema in ``SET search_path`` instead. With
 ``--load-via-partition-root``, a table has one ``COPY`` for each partition.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections import deque
+from collections.abc import Collection, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from kvstore.cli.files.source import ROW_BYTES_MAX
+from kvstore.cli.files.source import ROW_BYTES_MAX, Line
 from kvstore.errors import BadRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from kvstore.cli.files.source import Line
 
 _QUOTED: Final = r'"(?:[^"]|"")*+"'
 _NAME: Final = rf'(?:{_QUOTED}|[^\s"(),.;]++)'

@@ -6,22 +6,15 @@ few of them, and any program can put them together. If a value was replaced whil
 the pieces of the new value begin again at offset 0.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Protocol
 
-from typing import TYPE_CHECKING, Any, Final, Protocol
-
-from kvstore.cli.files.rows import BadRow
+from kvstore.cli.files.rows import BadRow, Piece, Row
 from kvstore.cli.formats import entry_bytes, piece_bytes
+from kvstore.client import Client, ValueReader, ValueWriter
 from kvstore.client.lowlevel import cluster_time, datetime_of, run_flow
-from kvstore.client.outcomes import LargeValue, shown, text_key
+from kvstore.client.outcomes import Entry, Key, LargeValue, shown, text_key
 from kvstore.errors import BadRequest, ValueReplaced, VersionConflict, WrongType
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.cli.files.rows import Piece, Row
-    from kvstore.client import Client, ValueReader, ValueWriter
-    from kvstore.client.outcomes import Entry, Key
 
 PIECE_BYTES: Final = 1_048_576
 

@@ -5,8 +5,6 @@ The file is `HEADER`, any number of results of `compress`, and the trailer that 
 but the first. This file has one member.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import IO, Final

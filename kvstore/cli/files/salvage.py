@@ -17,22 +17,22 @@ every acknowledged write. A copy that is behind may lack even the intent, so eac
 reported (rule 30).
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import TYPE_CHECKING, Final, Self
+from typing import Any, Final, Self
 
 import click
 
 from kvstore.cli.files.committed_intents import CommittedIntents
 from kvstore.cli.files.disks import Copy, copies_by_slot, open_disks
 from kvstore.client.large_values.files import ValueReader
-from kvstore.client.outcomes import entry_of, shown, text_key, value_of
+from kvstore.client.outcomes import Entry, Key, entry_of, shown, text_key, value_of
+from kvstore.client.scanning import ScanPage
 from kvstore.client.scanning.walk import checked_prefix, page_of
-from kvstore.cluster.large_values import manifest_of
+from kvstore.cluster.large_values import Manifest, manifest_of
 from kvstore.cluster.limits import SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError
@@ -42,14 +42,6 @@ from kvstore.errors import CorruptValue
 from kvstore.storage import keyspace
 from kvstore.storage.engine import EngineError, Table, first_key_behind_damage
 from kvstore.values.codec import check_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from typing import Any
-
-    from kvstore.client.outcomes import Entry, Key
-    from kvstore.client.scanning import ScanPage
-    from kvstore.cluster.large_values import Manifest
 
 SLOTS_SHOWN_MAX: Final = 5
 

@@ -11,15 +11,14 @@ holds at most about one stretch, even if all rows belong to the same slot.
 The file has no name, so it is gone when the process ends, however it ends.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from array import array
+from collections.abc import Iterator
 from math import ceil
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
-from typing import IO, TYPE_CHECKING, Final, NamedTuple, Self
+from typing import IO, Final, NamedTuple, Self
 
 from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
@@ -27,9 +26,6 @@ from msgspec.msgpack import Decoder, Encoder
 from kvstore.cli.files.rows import Row
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.system.resources import disk_usage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 RANGES: Final = 256
 """Number of slot ranges (buckets) into which rows are sorted.

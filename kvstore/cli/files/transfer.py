@@ -5,28 +5,22 @@ If the target is a device or a pipe, the download is written into it.
 An upload saves its position in the user's cache directory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import BinaryIO, Final
 
 from kvstore.cli.files.bulk import SavedPosition, claimed, regular_file, remove_unclaimed
-from kvstore.client import UNCONDITIONAL
+from kvstore.cli.progress import TransferBar
+from kvstore.client import UNCONDITIONAL, Client, ValueReader
+from kvstore.client.flows import Ttl
+from kvstore.client.outcomes import Entry
 from kvstore.errors import BadRequest, SetupError
 from kvstore.system.files import cache_folder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cli.progress import TransferBar
-    from kvstore.client import Client, ValueReader
-    from kvstore.client.flows import Ttl
-    from kvstore.client.outcomes import Entry
 
 PIECE_BYTES: Final = 8 * 1_048_576
 _PART: Final = re.compile(r"(.+)\.[0-9a-f]+\.[0-9a-f]+\.[0-9a-f]+\.part", re.DOTALL)

@@ -5,8 +5,6 @@ Only pages of these nodes may do so: the URL has a random secret path, and the `
 must be the address of one of the nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,19 +1,13 @@
 """The user's actions on the nodes of a local cluster, triggered by a key or from the browser."""
 
-from __future__ import annotations
-
 import threading
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-from kvstore.cli.local.local_cluster import NODES_MAX
+from kvstore.cli.local.local_cluster import NODES_MAX, LocalCluster, LocalNode
+from kvstore.cli.local.steady_load import SteadyLoad
 from kvstore.errors import SetupError
 from kvstore.system.signals import FREEZE, KILL, THAW
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-    from kvstore.cli.local.steady_load import SteadyLoad
 
 
 class Controls:

@@ -3,22 +3,18 @@
 Key presses kill, freeze and restart nodes, and a small steady load shows the effect on clients.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from kvstore.cli.console import TextConsole
+from kvstore.cli.local.controls import Controls
 from kvstore.cli.local.keyboard import Keyboard
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.controls import Controls
-    from kvstore.cli.local.steady_load import SteadyLoad
+from kvstore.cli.local.steady_load import SteadyLoad
 
 REFRESH_S: Final = 0.25
 KEYS_HELP: Final = "k kill  f freeze/thaw  r restart (then the node, 1 to 9)  a add a node  q quit"

@@ -1,7 +1,5 @@
 """Read single key presses from a terminal, without echo and without waiting for Enter."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -4,20 +4,21 @@ Each node has a data directory ``n1``, ``n2``, ... and a log file beside it. All
 as founders with the same list of addresses, so a restart continues the cluster of the last run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 from urllib.parse import quote
 from zipfile import is_zipfile
 
@@ -30,11 +31,6 @@ from kvstore.storage.installed import require_engine
 from kvstore.system.paths import is_dir
 from kvstore.system.signals import FREEZE, KILL, THAW, send_signal
 from kvstore.system.sockets import reuse_address
-
-if TYPE_CHECKING:
-    import threading
-    from collections.abc import Callable
-    from pathlib import Path
 
 HOST: Final = "127.0.0.1"
 NODES_MAX: Final = 32

@@ -5,17 +5,12 @@ must return the last acknowledged number, or that of a write with an unknown out
 effect late. Otherwise the acknowledged write is *lost*. This must never happen.
 """
 
-from __future__ import annotations
-
 import threading
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
-from kvstore.client import connect
+from kvstore.client import Client, connect
 from kvstore.errors import KVError, OutcomeUnknown
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
 
 KEYS: Final = [f"up:load:{n}" for n in range(64)]
 PAUSE_S: Final = 0.002

@@ -7,8 +7,6 @@ The nodes are started first. The modules that only this process needs are import
 read their data.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

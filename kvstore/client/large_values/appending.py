@@ -9,18 +9,18 @@ to the parts of a large value. But it rewrites the whole value
 - if another append, perhaps of a program that has died, has taken the keys that it needs.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from kvstore.client import flows
+from kvstore.client.core import ClientCore
+from kvstore.client.exchange import Flow
 from kvstore.client.large_values.downloads import Content
 from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN, cut, put_bytes
 from kvstore.client.large_values.writing import Writing
-from kvstore.client.outcomes import entry_of, shown, value_of
+from kvstore.client.outcomes import Key, entry_of, shown, value_of
 from kvstore.cluster.large_values import (
     PART_BYTES,
     PIECES_MAX,
@@ -34,11 +34,6 @@ from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import record_version
 from kvstore.errors import Unavailable, ValueReplaced, VersionConflict
 from kvstore.values.codec import check_key, pack_value
-
-if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
-    from kvstore.client.outcomes import Key
 
 SHORT_BYTES: Final = 65_536
 """A value up to this size stays one record: writing it costs no more than adding a piece."""

@@ -6,15 +6,16 @@ is overwritten, the nodes delete the parts when the upload record has not change
 version. One that pauses for too long, or may not write the key, gets an error, never a mix.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from io import BytesIO
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgspec
 from msgspec import DecodeError
 
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import Flow
 from kvstore.client.large_values.late_parts import read_parts
 from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
 from kvstore.client.outcomes import Key, refuse, shown
@@ -24,12 +25,6 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, decode_record, era_of, record_version
 from kvstore.errors import CorruptValue, ValueReplaced
 from kvstore.values.codec import check_key
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow
 
 WINDOW_PARTS: Final = 8
 """The most parts that are fetched at the same time."""

@@ -1,28 +1,22 @@
 """Keys as binary files, for libraries that read and write files."""
 
-from __future__ import annotations
-
 import errno
 import io
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from types import TracebackType
+from typing import Any, Final
 
 from kvstore.client import flows
+from kvstore.client.core import ClientCore
+from kvstore.client.driver import Driver
+from kvstore.client.exchange import Flow
 from kvstore.client.large_values.appending import Appending
 from kvstore.client.large_values.downloads import Content, Reading
 from kvstore.client.large_values.writing import Writing, size_of, stream_of
 from kvstore.client.outcomes import Entry, Key, LargeValue, entry_of, shown
 from kvstore.cluster.records import is_manifest
 from kvstore.errors import BadRequest, KVError, WrongType
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from types import TracebackType
-
-    from kvstore.client.core import ClientCore
-    from kvstore.client.driver import Driver
-    from kvstore.client.exchange import Flow
 
 MODES: Final = ("rb", "wb", "xb", "ab")
 

@@ -9,26 +9,20 @@ reply counts as late. The nodes that were on time are asked first, because the r
 still. A part that no other node delivers is read from the late one.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from contextlib import closing
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.client.exchange import LATE, Exchange
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import LATE, Exchange, Flow, Reply, Send
 from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.operations import Found, Get, Operation
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.wire.protocol import Request, Response
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow, Reply, Send
 
 LATE_FACTOR: Final = 3
 LATE_S_MIN: Final = 1.0

@@ -5,20 +5,14 @@ never commit. So it is only a hint: whether a record exists, and what a key refe
 the slot's primary before anything is deleted.
 """
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from kvstore.cluster.large_values import State, manifest_of, upload_key
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import Flow
+from kvstore.cluster.large_values import State, Upload, manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Delete, Found, Get, Operation
 from kvstore.cluster.placement.slots import slot_of
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow
-    from kvstore.cluster.large_values import Upload
 
 BATCH_OPERATIONS: Final = 100
 """Number of deletes per request. Other requests wait behind them for a millisecond or two."""

@@ -12,22 +12,18 @@ estimate, because small uploads and small values reserve nothing. So no failure 
 fail.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from kvstore.client.core import ClientCore
+from kvstore.client.exchange import Flow
 from kvstore.cluster.large_values import RENEW_AFTER_MS, RESERVATIONS, encode
 from kvstore.cluster.operations import ABSENT, Absent, Conflict, Found, Get, Put
 from kvstore.cluster.records import RecordError, decode_record, record_version
-
-if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
 
 RESERVATION_TTL_MS: Final = 3 * RENEW_AFTER_MS
 """A reservation expires if it is not renewed for this time."""

@@ -5,8 +5,6 @@ value. A value that fits into one record is stored by an ordinary put. So it mak
 whether a program writes a file or passes the same bytes to `put`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os
@@ -14,18 +12,16 @@ import sys
 from collections.abc import AsyncIterable, Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.client import flows
+from kvstore.client.core import ClientCore
+from kvstore.client.exchange import Flow
 from kvstore.client.flows import UNCONDITIONAL
 from kvstore.client.large_values.uploads import ABANDON_S, Upload
 from kvstore.client.outcomes import Key, shown
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, Unavailable
-
-if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
 
 PIECE_BYTES: Final = 1_048_576
 """Size of each read from a source file."""

@@ -11,23 +11,19 @@ however many keys it has. Nodes apply their usual rules for expiry and access to
 A cursor holds the name of the last entry, so no group is repeated on the next page.
 """
 
-from __future__ import annotations
-
 from itertools import filterfalse
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from kvstore.client.core import ClientCore
+from kvstore.client.exchange import Flow
 from kvstore.client.outcomes import Key, text_keys
 from kvstore.client.scanning.cursors import ScanPlace
 from kvstore.client.scanning.walk import PAGE_KEYS, OrderedWalk
 from kvstore.cluster.operations import Scan, group_of
 from kvstore.errors import BadRequest
 from kvstore.values.codec import check_key
-
-if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
 
 
 class LevelPage(NamedTuple):

@@ -11,12 +11,8 @@ one ask for a turn, so that separate ranges still commit concurrently.
 An entry that is lost, at the size limit or by a race between threads, is learned again.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Final
 
 Bounds = tuple[bytes, bytes]
 """The start and stop of a scan. Both are empty for a whole prefix, and for a plain key."""

@@ -8,21 +8,16 @@ A prefetched record enters the read set only when the function asks for it. So a
 never validated again, is no condition of a commit, and causes no error.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvstore.client.core import ClientCore
+from kvstore.client.exchange import Flow
 from kvstore.client.transactions.reading import Records, read_paused, read_validated
 from kvstore.cluster.limits import TRANSACTION_KEYS_MAX
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.errors import KVError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
 
 OPTIMISTIC_READS_MAX: Final = 16
 """How often a run tries to take a snapshot in one slot, if the writers cannot be paused."""

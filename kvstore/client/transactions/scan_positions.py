@@ -1,14 +1,9 @@
 """The positions at which a scan has read its slots, and their stamps (rules 33 and 47)."""
 
-from __future__ import annotations
-
 from functools import cached_property
-from typing import TYPE_CHECKING
 
+from kvstore.client.scanning.ordered import Answer
 from kvstore.client.transactions.reading import split_positions
-
-if TYPE_CHECKING:
-    from kvstore.client.scanning.ordered import Answer
 
 
 class ScanPositions:

@@ -1,20 +1,14 @@
 """Waits for the replies to several frames that the asyncio transport sends together."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable, Coroutine
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from kvstore.client.exchange import LATE, LATE_CHECK_S
+from kvstore.client.exchange import LATE, LATE_CHECK_S, Reply, Send
 from kvstore.common.tasks import start_awaited
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from kvstore.client.exchange import Reply, Send
-
-    Delivery = asyncio.Future[Reply] | Coroutine[Any, Any, Reply]
+type Delivery = asyncio.Future[Reply] | Coroutine[Any, Any, Reply]
 
 
 async def deliver_all(

@@ -8,24 +8,17 @@ A frozen or starting node still accepts TCP connections. So if the addresses may
 different nodes, whole handshakes compete (`first_to_accept`), and not only TCP connections.
 """
 
-from __future__ import annotations
-
 import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from kvstore.client.exchange import NotSent
-from kvstore.client.transport.names import is_numeric, looked_up, may_be_several_nodes
+from kvstore.client.transport.names import AddressInfos, is_numeric, looked_up, may_be_several_nodes
 from kvstore.client.transport.silence import NEXT_ADDRESS_S
 from kvstore.common.setting_values import split_address
 from kvstore.common.shared_directory import LocalAddress
 from kvstore.common.tasks import start_awaited
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.client.transport.names import AddressInfos
 
 
 class _Resolved(str):

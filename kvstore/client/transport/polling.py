@@ -3,8 +3,6 @@
 Windows has no `select.poll`, and eventlet removes it because it would block all green threads.
 """
 
-from __future__ import annotations
-
 import select
 import selectors
 from typing import Final, Protocol

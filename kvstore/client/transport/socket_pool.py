@@ -4,18 +4,13 @@ Such a connection is idle, silent or unverified, and only an idle one gets reque
 share a pool without a lock (see `transport.sockets`), so a list may be empty at any `pop`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING
 
+from kvstore.client.transport.connecting import Connecting
 from kvstore.client.transport.fifo_semaphore import FifoSemaphore
 from kvstore.client.transport.queueing import AnswerTimes
-
-if TYPE_CHECKING:
-    from kvstore.client.transport.connecting import Connecting
-    from kvstore.client.transport.socket_connection import SocketConnection
+from kvstore.client.transport.socket_connection import SocketConnection
 
 
 class Pool:

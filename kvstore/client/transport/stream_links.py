@@ -5,21 +5,15 @@ The caller says how to make a link: over TCP (`transport.streams`), or to the no
 Unread frames then stay in the node, which closes a watch whose backlog grows too large.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-from kvstore.client.exchange import LinkLost
+from kvstore.client.exchange import Arrival, LinkLost, Listen, Received
 from kvstore.common.tasks import start_vital
 from kvstore.system.clock import monotonic
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.client.exchange import Arrival, Listen, Received
-    from kvstore.wire.protocol import RouteQuery, Watch
+from kvstore.wire.protocol import RouteQuery, Watch
 
 INBOX_BYTES: Final = 1_048_576
 """Number of unread bytes in a watch's inbox above which its connections stop reading."""

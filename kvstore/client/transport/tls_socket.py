@@ -5,8 +5,6 @@ be peeked into. With these two differences gone, the blocking client needs no se
 receive.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from typing import Any, Final

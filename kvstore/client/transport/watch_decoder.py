@@ -4,17 +4,12 @@ A watch takes a node's heartbeats as proof that the connection works. On a slow 
 behind a long frame, so the arriving bytes of that frame take their place.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from kvstore.client.exchange import PartialFrame
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.wire.frames import FrameDecoder
-    from kvstore.wire.protocol import ToClient
+from kvstore.wire.frames import FrameDecoder
+from kvstore.wire.protocol import ToClient
 
 PROGRESS_INTERVAL_S: Final = 1.0
 """Seconds without a complete frame after which arriving bytes are reported, as often as heartbeats

@@ -5,24 +5,19 @@ The parts of a large value (`cluster.large_values`) and the pages of a Redis col
 key. For a large value, that is its upload record.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import DecodeError, msgpack
 
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import Flow
 from kvstore.cluster.large_values import PARTS, UPLOADS, upload_key, upload_of
 from kvstore.cluster.operations import Found, Get
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, decode_record
 from kvstore.common.redis_keys import HEAD, ID_BYTES, OWNER, PAGE_KEY, REDIS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow
 
 
 def owner_record_of(key: bytes) -> bytes | None:

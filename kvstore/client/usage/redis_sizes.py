@@ -4,23 +4,17 @@ A scan returns the pages of a collection one after the other, after the heads of
 only one unfinished collection is kept for each slot.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
 
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import Flow
 from kvstore.client.outcomes import refuse, shown, text_key
 from kvstore.client.usage.owners import is_head_of, owner_record_of, owners_in, read_records
 from kvstore.cluster.operations import Code, Failed, Found
 from kvstore.cluster.records import value_at
 from kvstore.common.redis_keys import REDIS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow
 
 
 class Pages(msgspec.Struct):

@@ -1,7 +1,5 @@
 """What the reports on load and sizes share: how keys are grouped, missing nodes, and JSON."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final
 

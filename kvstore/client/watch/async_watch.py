@@ -1,27 +1,19 @@
 """The watch of the asyncio client. It does on an event loop what `watch.Watch` does."""
 
-from __future__ import annotations
-
 from asyncio import Semaphore, Task, get_running_loop, sleep, wait
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from weakref import finalize
 
-from kvstore.client.exchange import Exchange, Listen
-from kvstore.client.watch.resets import FETCH_WAIT_S, AwaitFetch
+from kvstore.client.exchange import AsyncLinks, AsyncTransport, Exchange, Listen
+from kvstore.client.typed import Converter
+from kvstore.client.watch.queue import Item
+from kvstore.client.watch.resets import FETCH_WAIT_S, AwaitFetch, Fetched
+from kvstore.client.watch.session import WatchFlow, WatchSession
 from kvstore.client.watch.watch import FOREVER_S, WatchEvent, checked_seconds, event_of
 from kvstore.common.tasks import shielded, start_awaited
 from kvstore.errors import KVError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from kvstore.client.exchange import AsyncLinks, AsyncTransport
-    from kvstore.client.typed import Converter
-    from kvstore.client.watch.queue import Item
-    from kvstore.client.watch.resets import Fetched
-    from kvstore.client.watch.session import WatchFlow, WatchSession
-
 
 BEGINNING_MAX = 8
 """Maximum number of watches over all slots that an asyncio client starts concurrently. Each takes

@@ -1,12 +1,8 @@
 """The kinds of delay that a watch logs (`kvstore.client.delays`). It retries without a timeout."""
 
-from __future__ import annotations
-
 from enum import Enum
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore
+from kvstore.client.core import ClientCore
 
 
 class Delay(Enum):

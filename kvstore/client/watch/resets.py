@@ -10,24 +10,17 @@ the background (`AwaitFetch`), and goes on while its bytes arrive. If connection
 before the pages are complete, the next fetches ask for less.
 """
 
-from __future__ import annotations
-
+from collections.abc import Container
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from kvstore.client.exchange import Broken, Exchange, TimedOut
+from kvstore.client.core import ClientCore, Outcome
+from kvstore.client.exchange import Broken, Exchange, Flow, TimedOut
 from kvstore.client.watch.delays import Delay, warn_of_delay
-from kvstore.client.watch.queue import Reset, SlotProgress, State
+from kvstore.client.watch.queue import Reset, SlotProgress, State, WatchQueue
 from kvstore.cluster.operations import Failed, Operation, Page, Scan
 from kvstore.cluster.records import record_version, unpack_version
-
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow
-    from kvstore.client.watch.queue import WatchQueue
-    from kvstore.cluster.replication.changes import Change
+from kvstore.cluster.replication.changes import Change
 
 WINDOW_SLOTS: Final = 64
 """The number of slots that one `Reset` covers at most. They are fetched together."""

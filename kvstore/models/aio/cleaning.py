@@ -1,21 +1,16 @@
 """Evicts downloaded revisions from this machine's cache, except those locked by a `HeldCopy`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
+from kvstore.client import AsyncClient
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import AuthError, BadRequest, CorruptValue, Unavailable
 from kvstore.models.aio.records import AsyncRecords
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.client import AsyncClient
-    from kvstore.models.cache import Cache, CachedCopy
-    from kvstore.models.index import Index, Revision
+from kvstore.models.cache import Cache, CachedCopy
+from kvstore.models.index import Index, Revision
 
 _UNUSED_S: Final = 3_600.0
 """Idle time in seconds after which a download evicts the cached copy of a deleted revision.

@@ -1,14 +1,15 @@
 """Downloads model revisions to this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
+from kvstore.client import AsyncClient
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.common.setting_values import user_path
 from kvstore.errors import (
@@ -25,18 +26,11 @@ from kvstore.models.aio.window import TIMEOUT_S, AsyncWindow
 from kvstore.models.cache import Cache, HeldCopy
 from kvstore.models.concurrency import async_ending_with
 from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
-from kvstore.models.folders import Filled, Folder, downloaded_files
+from kvstore.models.folders import Copy, Filled, Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
 from kvstore.models.nearby import Nearby
+from kvstore.models.parts import Part
 from kvstore.system.files import can_be_path
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.client import AsyncClient
-    from kvstore.models.folders import Copy
-    from kvstore.models.parts import Part
 
 _LOCK_POLL_S: Final = 0.05
 

@@ -1,20 +1,16 @@
 """Random access to a file of a revision. Only the parts that are read get fetched."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io
 from bisect import bisect_right
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from kvstore.client import AsyncClient
 from kvstore.errors import CorruptValue, ValueReplaced
 from kvstore.models.concurrency import AsyncRawFile
-
-if TYPE_CHECKING:
-    from kvstore.client import AsyncClient
-    from kvstore.models.parts import Part
+from kvstore.models.parts import Part
 
 
 class AsyncReader(AsyncRawFile):

@@ -26,27 +26,21 @@ collection of one model never deletes a revision of another model, whatever the 
 (`kvstore.common.model_keys`).
 """
 
-from __future__ import annotations
-
 import uuid
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from kvstore import recipes
+from kvstore.client import AsyncClient
 from kvstore.common.model_keys import INDEXES, LEASES, PARTS, owner_of_id, owner_of_name
 from kvstore.errors import AuthError, CorruptValue, PartialFailure
 from kvstore.models.files import FileInfo, decode_list, encode_list, is_in_parts
 from kvstore.models.index import Index, Revision, check_name, decode_index
 from kvstore.models.parts import Layout, Part, decode_layout, parts_of_whole
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from kvstore.client import AsyncClient
-    from kvstore.recipes.aio import AsyncLease
-
+from kvstore.recipes.aio import AsyncLease
 
 _LEASE_TTL_S: Final = 30.0
 _PAGE_KEYS: Final = 1_000

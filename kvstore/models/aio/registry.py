@@ -1,28 +1,27 @@
 """The public API of the model registry."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from collections.abc import Mapping
+import os
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.client import Entry, LargeValue
+from kvstore.client import AsyncClient, Entry, LargeValue
 from kvstore.common.model_keys import INDEXES, new_files_id
-from kvstore.common.names import former_text, name_text, plain_name
+from kvstore.common.names import Name, former_text, name_text, plain_name
 from kvstore.errors import AuthError, BadRequest, CorruptValue, KVError
 from kvstore.models.aio.downloads import AsyncDownloads
 from kvstore.models.aio.reader import AsyncReader
 from kvstore.models.aio.records import AsyncRecords, index_key
 from kvstore.models.aio.trials import CANARY, AsyncTrials, canary_key
 from kvstore.models.aio.uploads import AsyncUpload
-from kvstore.models.concurrency import async_ending_with
+from kvstore.models.cache import HeldCopy
+from kvstore.models.concurrency import AsyncFile, async_ending_with
 from kvstore.models.files import (
     FileInfo,
     Files,
@@ -36,15 +35,6 @@ from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_te
 from kvstore.models.snapshot import Snapshot
 from kvstore.models.soundness import check_files
 from kvstore.models.stored import AsyncStore
-
-if TYPE_CHECKING:
-    import os
-    from collections.abc import AsyncIterator, Iterable
-
-    from kvstore.client import AsyncClient
-    from kvstore.common.names import Name
-    from kvstore.models.cache import HeldCopy
-    from kvstore.models.concurrency import AsyncFile
 
 log = logging.getLogger("kvstore.models.registry")
 

@@ -1,22 +1,17 @@
 """Stores the files of a new revision: only the parts that the model does not have yet."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from functools import partial
-from typing import TYPE_CHECKING
 
+from kvstore.client import AsyncClient
 from kvstore.errors import AuthError
 from kvstore.models.aio.records import AsyncRecords, part_key
 from kvstore.models.aio.window import TIMEOUT_S, AsyncWindow
 from kvstore.models.files import FileInfo, Progress, Progressing
 from kvstore.models.parts import Part, cut, read_span
 from kvstore.models.snapshot import Snapshot, changed
-
-if TYPE_CHECKING:
-    from kvstore.client import AsyncClient
-    from kvstore.recipes.aio import AsyncLease
+from kvstore.recipes.aio import AsyncLease
 
 
 class AsyncUpload:

@@ -1,16 +1,11 @@
 """Transfers parts of files concurrently, so that small parts do not each cost a round trip."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Self
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Self
 
 from kvstore.models.concurrency import AsyncJob
 from kvstore.models.parts import PART_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
 
 TIMEOUT_S: Final = 60.0
 """Timeout in seconds for the transfer of one part of a file.

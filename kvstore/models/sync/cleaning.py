@@ -1,21 +1,16 @@
 # Generated from kvstore/models/aio/cleaning.py by scripts/generate_sync_client.py.
 """Evicts downloaded revisions from this machine's cache, except those locked by a `HeldCopy`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
+from kvstore.client import Client
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import AuthError, BadRequest, CorruptValue, Unavailable
+from kvstore.models.cache import Cache, CachedCopy
+from kvstore.models.index import Index, Revision
 from kvstore.models.sync.records import Records
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.client import Client
-    from kvstore.models.cache import Cache, CachedCopy
-    from kvstore.models.index import Index, Revision
 
 _UNUSED_S: Final = 3_600.0
 """Idle time in seconds after which a download evicts the cached copy of a deleted revision.

@@ -1,20 +1,16 @@
 # Generated from kvstore/models/aio/reader.py by scripts/generate_sync_client.py.
 """Random access to a file of a revision. Only the parts that are read get fetched."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from bisect import bisect_right
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from kvstore.client import Client
 from kvstore.errors import CorruptValue, ValueReplaced
 from kvstore.models.concurrency import RawFile
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
-    from kvstore.models.parts import Part
+from kvstore.models.parts import Part
 
 
 class Reader(RawFile):

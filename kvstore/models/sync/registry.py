@@ -1,23 +1,22 @@
 # Generated from kvstore/models/aio/registry.py by scripts/generate_sync_client.py.
 """The public API of the model registry."""
 
-from __future__ import annotations
-
 import logging
-from collections.abc import Mapping
+import os
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.client import Entry, LargeValue
+from kvstore.client import Client, Entry, LargeValue
 from kvstore.common.model_keys import INDEXES, new_files_id
-from kvstore.common.names import former_text, name_text, plain_name
+from kvstore.common.names import Name, former_text, name_text, plain_name
 from kvstore.errors import AuthError, BadRequest, CorruptValue, KVError
-from kvstore.models.concurrency import ending_with
+from kvstore.models.cache import HeldCopy
+from kvstore.models.concurrency import File, ending_with
 from kvstore.models.files import (
     FileInfo,
     Files,
@@ -36,15 +35,6 @@ from kvstore.models.sync.reader import Reader
 from kvstore.models.sync.records import Records, index_key
 from kvstore.models.sync.trials import CANARY, Trials, canary_key
 from kvstore.models.sync.uploads import Upload
-
-if TYPE_CHECKING:
-    import os
-    from collections.abc import Iterable, Iterator
-
-    from kvstore.client import Client
-    from kvstore.common.names import Name
-    from kvstore.models.cache import HeldCopy
-    from kvstore.models.concurrency import File
 
 log = logging.getLogger("kvstore.models.registry")
 

@@ -12,18 +12,13 @@ A revision is *refused* if it has failed and has never run anywhere. A revision 
 `CANARY` is tried on a share of the conversations (`canary_key`).
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from kvstore.client import Client
 from kvstore.common.model_keys import SERVICE, replica_key
 from kvstore.errors import AuthError, PartialFailure, VersionConflict
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from kvstore.client import Client
 
 CANARY: Final = "canary"
 

@@ -1,22 +1,17 @@
 # Generated from kvstore/models/aio/uploads.py by scripts/generate_sync_client.py.
 """Stores the files of a new revision: only the parts that the model does not have yet."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
-from typing import TYPE_CHECKING
 
+from kvstore.client import Client
 from kvstore.errors import AuthError
 from kvstore.models.files import FileInfo, Progress, Progressing
 from kvstore.models.parts import Part, cut, read_span
 from kvstore.models.snapshot import Snapshot, changed
 from kvstore.models.sync.records import Records, part_key
 from kvstore.models.sync.window import TIMEOUT_S, Window
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
-    from kvstore.recipes.sync import Lease
+from kvstore.recipes.sync import Lease
 
 
 class Upload:

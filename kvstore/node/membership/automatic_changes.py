@@ -12,28 +12,23 @@
   So all nodes have to confirm twice in a row.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.slot_table import SlotTable
 from kvstore.cluster.topology.absence import Absences
 from kvstore.cluster.topology.changes import Away, Back, Readdress, Remove
 from kvstore.cluster.topology.document import AWAY, LEAVING, TopologyError
 from kvstore.common.log import get_logger
 from kvstore.errors import KVError
+from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import ask
+from kvstore.node.membership.membership import Membership
 from kvstore.node.membership.moved_nodes import next_readdress
+from kvstore.node.neighbours import Neighbours
 from kvstore.wire.node_protocol import TopologyQuery
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.dialling import Dialler
-    from kvstore.node.membership.membership import Membership
-    from kvstore.node.neighbours import Neighbours
 
 log = get_logger(__name__)
 

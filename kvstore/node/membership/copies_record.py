@@ -1,10 +1,9 @@
 """The number of copies that the operator has chosen: a record of the system slot (rule 17)."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -12,18 +11,14 @@ from kvstore.client.system_slot import SystemSlot
 from kvstore.cluster.limits import REPLICAS_DEFAULT
 from kvstore.cluster.operations import Conflict, Failed, Found, Get, Put, Stale
 from kvstore.cluster.records import VERSION_BYTES, decode_record, record_version
+from kvstore.cluster.slot_table import SlotTable
 from kvstore.cluster.topology.copies import founders_choice
+from kvstore.cluster.topology.document import Topology
 from kvstore.cluster.topology.system_slot import COPIES_KEY
 from kvstore.errors import OutcomeUnknown, Unavailable
+from kvstore.node.dependencies import Dependencies
 from kvstore.node.recovery import stored_founding
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.wire.protocol import Request, Response
+from kvstore.wire.protocol import Request, Response
 
 TIMEOUT_MS: Final = 5_000
 RETRY_S: Final = 10.0

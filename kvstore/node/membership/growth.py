@@ -5,10 +5,9 @@ one, about their disks. Unless each of them confirms that it has room, the node 
 copies, and `kvstore status` reports a cluster that is left with too few.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import msgspec
 
@@ -19,18 +18,13 @@ from kvstore.cluster.topology.copies import (
     reaches_three_machines,
     with_more_copies,
 )
+from kvstore.cluster.topology.document import Node, Topology
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
+from kvstore.node.dependencies import Dependencies
+from kvstore.node.membership.copies_record import CopiesRecord
 from kvstore.node.membership.founding import ask
-from kvstore.wire.protocol import Report, ReportQuery
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.cluster.topology.document import Node, Topology
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.node.membership.copies_record import CopiesRecord
-    from kvstore.wire.protocol import Hello
+from kvstore.wire.protocol import Hello, Report, ReportQuery
 
 log = get_logger(__name__)
 

@@ -5,22 +5,15 @@ slots it has to rescue (`replication.survivors`). The node checks that the state
 saw is still current, because the operator may have taken a long time to confirm.
 """
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.survivors import held_copy
+from kvstore.cluster.slot_table import SlotTable
 from kvstore.common.log import get_logger
-from kvstore.wire.protocol import AcceptLoss, LossReply, Survivor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.membership.old_copies import OldCopies
-    from kvstore.wire.protocol import LossQuery
+from kvstore.node.membership.old_copies import OldCopies
+from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply, Survivor
 
 log = get_logger(__name__)
 

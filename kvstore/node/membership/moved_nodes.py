@@ -17,36 +17,29 @@ Nodes may also have swapped their addresses. Then the topology still lists anoth
 address. That node's address is cleared first; it enters its new address as soon as it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.topology.changes import Readdress
 from kvstore.cluster.topology.codec import decode_topology
-from kvstore.cluster.topology.document import TopologyError
+from kvstore.cluster.topology.document import Node as Member
+from kvstore.cluster.topology.document import Topology, TopologyError
 from kvstore.cluster.topology.system_slot import voters
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
+from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import ask, greet
+from kvstore.node.neighbours import PeerLinks
 from kvstore.wire.node_protocol import (
     ChangeTopology,
     TopologyChanged,
     TopologyDocument,
     TopologyQuery,
 )
-from kvstore.wire.protocol import Welcome
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Node as Member
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dialling import Dialler
-    from kvstore.node.neighbours import PeerLinks
-    from kvstore.wire.protocol import Hello
+from kvstore.wire.protocol import Hello, Welcome
 
 log = get_logger(__name__)
 

@@ -11,31 +11,24 @@ A node that an operator has declared lost (*given up*, rule 19) counts as an old
 handshake lists these nodes, so that clients and nodes that join later avoid them too.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection, Iterable
+from random import Random
+from typing import Final
 
 import msgspec
 
 from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.topology.document import Topology
 from kvstore.cluster.topology.starts import GIVEN_UP, Start, is_old_copy, next_starts
 from kvstore.common.log import get_logger
 from kvstore.errors import SetupError
+from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import ask, greet
 from kvstore.storage import keyspace
-from kvstore.storage.engine import Table
-from kvstore.wire.protocol import OLD_COPY, Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-    from random import Random
-
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dialling import Dialler
-    from kvstore.storage.engine import Engine
-    from kvstore.storage.group_commit import Commit
-    from kvstore.wire.protocol import Hello, Welcome
+from kvstore.storage.engine import Engine, Table
+from kvstore.storage.group_commit import Commit
+from kvstore.wire.protocol import OLD_COPY, Hello, Refused, Welcome
 
 log = get_logger(__name__)
 

@@ -13,24 +13,17 @@ cluster. So:
 A cluster with another name was not founded by accident, so its calls only lead to advice.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.cluster.topology.document import FOUNDING_EPOCH
+from kvstore.cluster.topology.document import FOUNDING_EPOCH, Topology
+from kvstore.cluster.topology.document import Node as Member
 from kvstore.common.log import get_logger
+from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import NoMember, greet
-from kvstore.wire.protocol import Welcome
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.topology.document import Node as Member
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dialling import Dialler
-    from kvstore.wire.protocol import Hello
+from kvstore.wire.protocol import Hello, Welcome
 
 log = get_logger(__name__)
 

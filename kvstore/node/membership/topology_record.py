@@ -4,9 +4,9 @@ A replacement is a put with a condition: the version that it was made from must 
 one. So of two changes at the same time one succeeds, and the other is told about the conflict.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Awaitable, Callable
+from random import Random
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,16 +14,11 @@ from kvstore.client.system_slot import SystemSlot
 from kvstore.cluster.operations import Code, Conflict, Done, Failed, Found, Get, Put, Stale
 from kvstore.cluster.records import decode_record
 from kvstore.cluster.topology.codec import decode_topology, encode_topology
+from kvstore.cluster.topology.document import Topology
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY
 from kvstore.errors import OutcomeUnknown, Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from random import Random
-
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.clock import Clock
-    from kvstore.wire.protocol import Request, Response
+from kvstore.node.clock import Clock
+from kvstore.wire.protocol import Request, Response
 
 
 class StoredTopology(NamedTuple):

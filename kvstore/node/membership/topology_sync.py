@@ -15,25 +15,19 @@ slot's primary.
 Nothing here is urgent: a node with an old topology only moves slots to places that are out of date.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.records import record_version
 from kvstore.cluster.topology.codec import decode_topology
-from kvstore.cluster.topology.document import TopologyError
+from kvstore.cluster.topology.document import Topology, TopologyError
 from kvstore.common.log import get_logger
 from kvstore.errors import Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.clock import Clock
-    from kvstore.node.membership.topology_record import StoredTopology
-    from kvstore.node.tasks import Offload
+from kvstore.node.clock import Clock
+from kvstore.node.membership.topology_record import StoredTopology
+from kvstore.node.tasks import Offload
 
 log = get_logger(__name__)
 

@@ -8,8 +8,6 @@ took some bytes, but not all that were sent before the second began. A link that
 a frozen peer, takes no bytes at all, so it is not slow.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 CHECK_INTERVAL_MS: Final = 1_000

@@ -5,9 +5,8 @@ the cheapest request costs a node 35 µs. Looking for a failure among many resul
 each. Requests that an overloaded node refuses undecoded are counted among the refusals instead.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from kvstore.cluster.old_forms import reason_in, without_ranges
 from kvstore.cluster.operations import (
@@ -15,6 +14,7 @@ from kvstore.cluster.operations import (
     READ_IN_PART,
     Absent,
     Atomic,
+    Check,
     Code,
     Conflict,
     Delete,
@@ -22,19 +22,16 @@ from kvstore.cluster.operations import (
     Found,
     Get,
     Incr,
+    Operation,
     Page,
     Put,
+    Result,
     Scan,
     Stale,
     Touch,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from kvstore.cluster.operations import Check, Operation, Result
-
-    KeyOperation = Check | Delete | Get | Incr | Put | Scan | Touch
+type KeyOperation = Check | Delete | Get | Incr | Put | Scan | Touch
 
 OPERATIONS: Final[Mapping[type, str]] = {
     Atomic: "atomic",

@@ -11,26 +11,19 @@ that a program uses in a fixed rhythm.
 Only the node that a client has called samples a request, so a forwarded request counts once.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterator, Sequence
 from math import log
-from typing import TYPE_CHECKING, Final
+from random import Random
+from typing import Final
 
 from kvstore.cluster.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX
-from kvstore.cluster.operations import Atomic, Check, Conflict, Get, Scan
+from kvstore.cluster.operations import Atomic, Check, Conflict, Get, Operation, Result, Scan
+from kvstore.cluster.replication.outputs import Records
 from kvstore.common.tasks import shielded
 from kvstore.node.ports.request_metrics import by_key, key_of, size_of
-from kvstore.wire.samples import SAMPLE_S, Sample, SampledOperation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from random import Random
-
-    from kvstore.cluster.operations import Operation, Result
-    from kvstore.cluster.replication.outputs import Records
-    from kvstore.security.access import Access
-    from kvstore.wire.samples import Kind
+from kvstore.security.access import Access
+from kvstore.wire.samples import SAMPLE_S, Kind, Sample, SampledOperation
 
 OPERATIONS_MAX: Final = 512
 """Size of a full sample. It has a key with 5 % of a busy node's operations 13 to 26 times."""

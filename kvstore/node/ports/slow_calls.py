@@ -5,23 +5,17 @@ includes forwarding, the quorum and the disk. Keys can be secrets, such as sessi
 has a key only if the operator asks for that. It never has a value.
 """
 
-from __future__ import annotations
-
 import time
+from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.outcomes import shown, text_key
-from kvstore.cluster.operations import Scan
+from kvstore.cluster.operations import Operation, Result, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.common.log import get_logger
 from kvstore.node.ports.request_metrics import OPERATIONS, by_key, key_of, outcome_of, size_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.operations import Operation, Result
-    from kvstore.security.access import Access
+from kvstore.security.access import Access
 
 log = get_logger(__name__)
 

@@ -1,18 +1,9 @@
 """Keeps the data that is read for one request within the size of an answer."""
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-from typing import TYPE_CHECKING
-
-from kvstore.cluster.operations import Found, Page
-from kvstore.node.routing.pending_request import ANSWER_BYTES_MAX, NO_ROOM, PendingRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.operations import Result
-    from kvstore.node.routing.pending_request import Ticket
-
+from kvstore.cluster.operations import Found, Page, Result
+from kvstore.node.routing.pending_request import ANSWER_BYTES_MAX, NO_ROOM, PendingRequest, Ticket
 
 DATA_RESULTS = frozenset((Found, Page))
 

@@ -22,18 +22,12 @@ the queues may be longer. If the event loop is late, the time was spent there, a
 time would only take longer.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from kvstore.cluster.operations import Scan
-from kvstore.node.routing.pending_request import LARGE_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.node.routing.pending_request import PendingRequest, Ticket
+from kvstore.node.routing.pending_request import LARGE_BYTES, PendingRequest, Ticket
 
 SLICE_OPERATIONS: Final = 400
 """Limit on the operations in one slice of a large request: a few milliseconds of work."""

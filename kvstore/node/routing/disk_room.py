@@ -6,16 +6,12 @@ of which it has a copy. Nodes on the same disk share its space. The answer is an
 clients write too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.ballot import NodeId
 
 ROOM_BYTES_MAX: Final = 1 << 63
 """Cap on the reported free space, so that it fits into a message.

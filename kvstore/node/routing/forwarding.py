@@ -1,29 +1,23 @@
 """Forwards operations to the nodes that lead their slots, in as few requests as possible."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
 from itertools import count
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
-from kvstore.cluster.operations import Code, Failed, Get, Scan
+from kvstore.cluster.operations import Code, Failed, Get, Operation, Result, Scan
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.node.routing.pending_request import (
+    PendingRequest,
+    Ticket,
+)
+from kvstore.node.routing.snapshot_reads import SnapshotRead
 from kvstore.wire.protocol import Request
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.operations import Operation, Result
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.routing.pending_request import (
-        PendingRequest,
-        Ticket,
-    )
-    from kvstore.node.routing.snapshot_reads import SnapshotRead
-
-    _ForwardedKind = tuple[NodeId, bool, int, int, bool, SnapshotRead | None]
-    """What operations must have in common to be forwarded in one request."""
+type _ForwardedKind = tuple[NodeId, bool, int, int, bool, SnapshotRead | None]
+"""What operations must have in common to be forwarded in one request."""
 
 
 RESPONSE_MARGIN_MS_MIN = 50

@@ -7,17 +7,12 @@ repeated safely, because no primary has received them. An operation that may hav
 already (rule 4 of `protocol.md`) always waits.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from kvstore.cluster.operations import Code, Failed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.node.routing.pending_request import PendingRequest, Ticket
+from kvstore.node.routing.pending_request import PendingRequest, Ticket
 
 LIMIT_DIVISOR: Final = 2
 """Requests that wait for a primary may use at most 1/`LIMIT_DIVISOR` of the request limit."""

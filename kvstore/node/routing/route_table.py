@@ -15,8 +15,6 @@ a few slots at a time. A new position alone counts as a change only once the old
 older than the slot's key log (rule 5 of `protocol.md`), not after each write.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.limits import KEY_LOG_ENTRIES_MAX

@@ -1,14 +1,15 @@
 """Runs the slices of large requests. `bulk_traffic` has the rules that decide when."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.large_values import PARTS
-from kvstore.cluster.operations import READS, Code, Failed, Get, Put, Scan
+from kvstore.cluster.operations import READS, Code, Failed, Get, Operation, Put, Result, Scan
 from kvstore.cluster.replication.space import RETRY_AFTER_MS
 from kvstore.cluster.request_sizes import payload_bytes
+from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.routing.answer_limits import answer_limit
 from kvstore.node.routing.bulk_traffic import (
     LATE_SLICES,
@@ -17,17 +18,9 @@ from kvstore.node.routing.bulk_traffic import (
     BulkQueue,
     WriteWindow,
 )
-from kvstore.node.routing.pending_request import NO_ROOM, PendingRequest
+from kvstore.node.routing.pending_request import NO_ROOM, PendingRequest, Ticket
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.operations import Operation, Result
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.routing.pending_request import Ticket
-
-    WriteFirst = Callable[[bytes, bytes, Callable[[bool], None]], bool]
+type WriteFirst = Callable[[bytes, bytes, Callable[[bool], None]], bool]
 
 _NO_DISK_SPACE = Failed(
     Code.OVERLOADED, "the disk of this node has no room for it; nothing was written", RETRY_AFTER_MS

@@ -3,19 +3,13 @@
 See `cluster.replication.leaders`.
 """
 
-from __future__ import annotations
-
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from kvstore.cluster.records import VERSION_BYTES
+from kvstore.cluster.replication.connectivity import LinkReport
+from kvstore.cluster.replication.speeds import SpeedReport
 from kvstore.wire.node_protocol import Leads
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from kvstore.cluster.replication.connectivity import LinkReport
-    from kvstore.cluster.replication.speeds import SpeedReport
 
 
 def pack_leads(

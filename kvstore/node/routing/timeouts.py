@@ -1,17 +1,9 @@
 """What a caller is told about an operation that has timed out (rule 4 of `protocol.md`)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.operations import BACKLOG, BACKLOG_TIMEOUT, Code, Failed, Get, Scan
-from kvstore.node.routing.pending_request import PARTLY_READ
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.routing.pending_request import Ticket
-
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.node.routing.pending_request import PARTLY_READ, Ticket
 
 _NOT_WRITTEN = "; nothing was written"
 

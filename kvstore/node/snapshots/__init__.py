@@ -46,22 +46,16 @@ from before the histories diverged. Equal positions with equal ids therefore mea
 A continuous backup reads only what has changed since its previous snapshot (`snapshot_changes`).
 """
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.cluster.topology.document import Topology
 from kvstore.node.backup_times import BackupTimes
+from kvstore.node.dependencies import Dependencies
+from kvstore.node.routing.router import Router
 from kvstore.node.snapshots.coordinator import SnapshotCoordinator
 from kvstore.node.snapshots.participant import SnapshotParticipant
 from kvstore.wire.protocol import SnapshotQuery, SnapshotReply, TakeSnapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.node.routing.router import Router
 
 
 class Snapshots:

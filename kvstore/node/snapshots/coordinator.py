@@ -1,17 +1,20 @@
 """Takes a backup snapshot: asks all nodes to hold and keep, merges their reports, and retries."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from math import inf
 from struct import unpack
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.client.exchange import Send
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.records import BALLOT_BYTES, VERSION_BYTES
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.cluster.topology.document import Topology
 from kvstore.common.units import counted
+from kvstore.node.backup_times import BackupTimes
+from kvstore.node.dependencies import Dependencies
 from kvstore.node.snapshots.participant import (
     DRAIN_S,
     DRAIN_WAIT_S,
@@ -33,14 +36,6 @@ from kvstore.wire.protocol import (
     SnapshotReply,
     TakeSnapshot,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.backup_times import BackupTimes
-    from kvstore.node.dependencies import Dependencies
 
 HOLD_ROUND_TRIPS: Final = 4
 """The limit of a hold in round trips, so that an answer may take twice as long as measured."""

@@ -1,17 +1,22 @@
 """One node's part in a backup snapshot: it holds back writes, keeps its state, and serves reads."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable, Sequence
 from math import ceil
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.records import pack_version
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Candidate, Primary
+from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.replication.store import STEP_WAIT_US
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.node.backup_times import BackupTimes
+from kvstore.node.dependencies import Dependencies
+from kvstore.node.routing.router import Router
 from kvstore.node.routing.summaries import pack_slots
 from kvstore.node.snapshot_changes import KeptLogs, Marks
-from kvstore.storage.engine import EngineError, Table
+from kvstore.storage.engine import Cursor, EngineError, Table
 from kvstore.storage.keyspace import prefix_end
 from kvstore.wire.protocol import (
     ChangeList,
@@ -34,18 +39,6 @@ from kvstore.wire.protocol import (
     SnapshotReply,
     TakeSnapshot,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot import Candidate
-    from kvstore.cluster.replication.slot_config import SlotConfig
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.backup_times import BackupTimes
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.node.routing.router import Router
-    from kvstore.storage.engine import Cursor
 
 HOLD_MS: Final = 50
 """Time after which a node ends a hold by itself, unless distant nodes need a longer limit."""

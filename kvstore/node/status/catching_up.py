@@ -8,19 +8,14 @@ A probe reaches only the first node of ``--processes``, so ``n1`` also answers f
 The reasons name no node, because a probe needs no token.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
+from kvstore.cluster.topology.document import Node, Topology
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.node.status.held_slots import numbers_in
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.cluster.topology.document import Node, Topology
-    from kvstore.node.status.node_report import NodeReport
+from kvstore.node.status.node_report import NodeReport
 
 UNCONFIRMED: Final = "the primaries of some of this node's slots have not reported"
 STARTING: Final = "a process of this node does not serve"

@@ -6,20 +6,15 @@ of its member sets (rule 9 of `protocol.md`). It has two member sets while its m
 member whose copy is behind (`status.lag`) cannot take the place of one that stops.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.losses import losses
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot_config import SlotConfig
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.node.status.placement_records import ConfigStatus
+from kvstore.node.status.placement_records import ConfigStatus
 
 
 class Census(NamedTuple):

@@ -14,8 +14,6 @@ disagree. Each fact comes from the node that knows it best:
 `diagnosis.find_problems` then says what is wrong, why, and what to do.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any
 

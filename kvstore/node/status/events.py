@@ -5,14 +5,10 @@ with its duration. Records of the same failure are merged, and so are those of n
 together and returned together.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MERGE_WITHIN_MS: Final = 10_000
 """All nodes record the same change within this time."""

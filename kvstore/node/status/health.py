@@ -6,33 +6,26 @@ core finds: in the log at once, and in `status` while it lasts. A replaced copy 
 but its cause may still be there, so `status` mentions the repair for another day.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
 from shutil import disk_usage
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.outputs import Finding
+from kvstore.cluster.replication.space import Disks
 from kvstore.cluster.scheduling.scrub import NOBODY
+from kvstore.cluster.slot_table import SlotTable
 from kvstore.common.log import get_logger
 from kvstore.common.setting_values import DISK_RESERVE_BYTES_MAX
 from kvstore.common.units import counted, human_bytes
-from kvstore.node.status.status_records import FULL, SPENT
-from kvstore.storage.engine import NoSpace, TableDamage
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.outputs import Finding
-    from kvstore.cluster.replication.space import Disks
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.clock import Clock
-    from kvstore.node.status.status_records import NodeStatus
-    from kvstore.storage.disk_space import DiskSpace
-    from kvstore.storage.engine import Engine
+from kvstore.node.clock import Clock
+from kvstore.node.status.status_records import FULL, SPENT, NodeStatus
+from kvstore.storage.disk_space import DiskSpace
+from kvstore.storage.engine import Engine, NoSpace, TableDamage
 
 log = get_logger(__name__)
 

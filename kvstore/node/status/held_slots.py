@@ -3,14 +3,9 @@
 A report names thousands of slots, so it has a bit for each instead of a number.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 MemberSets = tuple[tuple[int, ...], ...]
 """The member sets of a slot's config: the slot is served by a majority of each set."""

@@ -6,8 +6,6 @@ the last check. So no other part of the node has to report events, and an idle n
 few calls a second on this.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple

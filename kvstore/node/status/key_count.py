@@ -12,22 +12,17 @@ differ from run to run. Waits for the disk are measured and added. A large slot 
 count, so that a single put does not make every copy read the whole slot again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from statistics import fmean
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.cluster.large_values import PART_BYTES
+from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.replication.store import Damage, scanned_bytes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.storage.tick_store import TickStore
+from kvstore.storage.tick_store import TickStore
 
 PAGE_ROWS: Final = 256
 PAGE_BYTES: Final = 131_072

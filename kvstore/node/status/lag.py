@@ -6,18 +6,12 @@ little, because an operation has a few bytes or a megabyte. So lag is measured i
 behind if it lacks a committed operation that is older than `LAG_MS_MAX`.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from kvstore.cluster.replication.slot import Primary
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot import Slot
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.slot import Primary, Slot
 
 LAG_MS_MAX: Final = 2_000
 """Longer than a slow sync or a round trip to another continent, and shorter than a restart."""

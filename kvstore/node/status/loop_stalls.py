@@ -6,13 +6,9 @@ longest of all is kept for one full window and until the end of the next, so tha
 it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 STALL_MS: Final = 25
 """An event loop iteration of at least this length counts as a stall. That is several times as long

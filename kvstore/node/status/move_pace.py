@@ -6,8 +6,6 @@ these seconds, it counts bytes instead. The configured rate would be a bad estim
 upper limit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

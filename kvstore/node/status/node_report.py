@@ -4,8 +4,6 @@ A node reports only what it knows better than others: its figures, the slots tha
 the nodes that it does not reach. What that means for the cluster is not diagnosed here.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

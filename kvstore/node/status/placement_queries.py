@@ -1,24 +1,30 @@
 """What operators ask a node: its topology, moves, quorums, and plans for changes."""
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.cluster.placement.plan import plan
 from kvstore.cluster.replication.losses import awaited_nodes
 from kvstore.cluster.replication.reconfigure import next_config
+from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.replication.slow_nodes import Standing
-from kvstore.cluster.topology.changes import Join, apply_change
-from kvstore.cluster.topology.document import Node
+from kvstore.cluster.scheduling.moves import Move
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.cluster.topology.changes import Join, TopologyChange, apply_change
+from kvstore.cluster.topology.document import Node, Topology
 from kvstore.cluster.topology.machines import machine_named
 from kvstore.cluster.topology.owners import is_spread_by_machine, owners_of
 from kvstore.cluster.topology.system_slot import voters
 from kvstore.common.setting_values import join_address
 from kvstore.errors import Unavailable
+from kvstore.node.dependencies import Dependencies
+from kvstore.node.membership.membership import Membership
+from kvstore.node.neighbours import Neighbours
 from kvstore.node.status.census import take_census
 from kvstore.node.status.lag import Lag
 from kvstore.node.status.move_pace import MovedSoFar, MovePace
@@ -28,6 +34,7 @@ from kvstore.node.status.placement_records import (
     MovesStatus,
     MoveStatus,
     Newcomer,
+    PlannedChange,
     PlanStatus,
     QuorumsStatus,
     ShareStatus,
@@ -36,20 +43,6 @@ from kvstore.node.status.placement_records import (
 )
 from kvstore.node.status.slot_size import mean_slot_bytes
 from kvstore.node.status.slow_nodes import slow_nodes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot_config import SlotConfig
-    from kvstore.cluster.scheduling.moves import Move
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.cluster.topology.changes import TopologyChange
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.node.membership.membership import Membership
-    from kvstore.node.neighbours import Neighbours
-    from kvstore.node.status.placement_records import PlannedChange
 
 MOVES_SHOWN_MAX: Final = 100
 

@@ -4,17 +4,12 @@ All of it is the view of one node. Only a slot's primary knows its members, so a
 cluster combines the answers of all nodes.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import msgspec
 
 from kvstore.cluster.limits import NODE_WEIGHT_DEFAULT
 from kvstore.cluster.topology.changes import Leave, Remove, Setting, Stay, Together
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 OperatorChange = Leave | Stay | Remove | Setting | Together
 """Changes that an operator may request. Nodes join, and change their addresses, by themselves."""

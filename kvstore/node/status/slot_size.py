@@ -9,23 +9,18 @@ records are compressed. So this module reads slots, up to a limit:
   engine's number of records and from the size of its files.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.large_values import is_hidden
+from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.replication.store import Damage, scanned_bytes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.storage.engine import Engine, EngineStats
-    from kvstore.storage.tick_store import TickStore
+from kvstore.storage.engine import Engine, EngineStats
+from kvstore.storage.tick_store import TickStore
 
 PAGE_ROWS: Final = 256
 PAGE_BYTES: Final = 131_072

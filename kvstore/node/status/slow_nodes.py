@@ -1,14 +1,8 @@
 """Lists the nodes that lead last because they are or were slow (rule 38 of `protocol.md`)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.node.neighbours import Neighbours
 from kvstore.node.status.status_records import SlowNode
-
-if TYPE_CHECKING:
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.neighbours import Neighbours
 
 
 def slow_nodes(table: SlotTable, neighbours: Neighbours, now_ms: int) -> list[SlowNode]:

@@ -1,21 +1,35 @@
 """What a node reports about itself and its cluster; computed on request."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.gossip.members import MemberState
 from kvstore.cluster.replication.quorum import is_quorum
-from kvstore.cluster.replication.slot import Candidate, Primary
-from kvstore.cluster.topology.document import AWAY, LEAVING
+from kvstore.cluster.replication.slot import Candidate, Primary, Slot
+from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.cluster.topology.document import AWAY, LEAVING, Topology
 from kvstore.common.units import counted
+from kvstore.node.dependencies import Dependencies
+from kvstore.node.indexer import Indexer
+from kvstore.node.membership.membership import Membership
+from kvstore.node.membership.other_clusters import Callers
+from kvstore.node.neighbours import Neighbours
+from kvstore.node.ports.peers import Peers
+from kvstore.node.ports.quota import Quota
 from kvstore.node.recovery import has_founded_alone
-from kvstore.node.status.held_slots import HeldSlots, SlotSize, WaitingSlots, slot_bits
+from kvstore.node.routing.router import Router
+from kvstore.node.snapshots import Snapshots
+from kvstore.node.status.health import Health
+from kvstore.node.status.held_slots import HeldSlots, MemberSets, SlotSize, WaitingSlots, slot_bits
+from kvstore.node.status.key_count import KeyCount
+from kvstore.node.status.loop_stalls import LoopStalls
 from kvstore.node.status.slow_nodes import slow_nodes
 from kvstore.node.status.status_records import (
     ARRIVAL_MS,
@@ -27,31 +41,9 @@ from kvstore.node.status.status_records import (
 )
 from kvstore.node.status.transaction_status import transaction_status
 from kvstore.node.status.unserved import Unserved
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.replication.slot_config import SlotConfig
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.node.dependencies import Dependencies
-    from kvstore.node.indexer import Indexer
-    from kvstore.node.membership.membership import Membership
-    from kvstore.node.membership.other_clusters import Callers
-    from kvstore.node.neighbours import Neighbours
-    from kvstore.node.ports.peers import Peers
-    from kvstore.node.ports.quota import Quota
-    from kvstore.node.routing.router import Router
-    from kvstore.node.snapshots import Snapshots
-    from kvstore.node.status.health import Health
-    from kvstore.node.status.held_slots import MemberSets
-    from kvstore.node.status.key_count import KeyCount
-    from kvstore.node.status.loop_stalls import LoopStalls
-    from kvstore.node.watching import Watching
-    from kvstore.security.node_security import NodeSecurity
-    from kvstore.storage.disk_backlog import DiskBacklog
+from kvstore.node.watching import Watching
+from kvstore.security.node_security import NodeSecurity
+from kvstore.storage.disk_backlog import DiskBacklog
 
 COUNT_CACHE_MS = 500
 """How long a count of slots without a primary is reused, while at least one still has none."""

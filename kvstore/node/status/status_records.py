@@ -3,8 +3,6 @@
 `status_board.StatusBoard` makes them. HTTP sends them as JSON, and the command line reads them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

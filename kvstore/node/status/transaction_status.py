@@ -1,18 +1,12 @@
 """What a node reports about the transactions across slots in the slots that it leads."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.cluster.transactions.transactions import Blocked
 from kvstore.node.status.status_records import BlockedKeys, TransactionStatus, name_order
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.slot_table import SlotTable
-    from kvstore.cluster.transactions.transactions import Blocked
 
 
 def transaction_status(table: SlotTable, name_of: Callable[[NodeId], str]) -> TransactionStatus:

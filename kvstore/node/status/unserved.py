@@ -6,17 +6,12 @@ up first, and a full copy of a large slot takes minutes. Reports count such a sl
 A primary that reaches no quorum counts as missing, because it can answer no request.
 """
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.quorum import is_quorum
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.slot_table import SlotTable
+from kvstore.cluster.slot_table import SlotTable
 
 STALLED_MS: Final = 5_000
 """Longer than a failover in which the first two members in line do not respond."""

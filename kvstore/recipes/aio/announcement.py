@@ -1,17 +1,13 @@
 """Service registration: a key that exists for as long as this process lives."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
+from kvstore.client import AsyncClient
 from kvstore.client.lowlevel import check_outside
 from kvstore.errors import KVError
 from kvstore.recipes.aio.lease import AsyncLease
 from kvstore.recipes.concurrency import AsyncRenewal
-
-if TYPE_CHECKING:
-    from kvstore.client import AsyncClient
 
 
 class AsyncAnnouncement:

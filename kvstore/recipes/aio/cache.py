@@ -15,28 +15,22 @@ may have more of them than a node has watches, and a waiting line would leave ke
 `kvstore.recipes.cache.waiting` decides how long they wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from kvstore.client import UNCONDITIONAL
+from kvstore.client import UNCONDITIONAL, AsyncClient, Entry
 from kvstore.errors import KVError, VersionConflict, WrongType
 from kvstore.recipes.aio.hold import AsyncHold
 from kvstore.recipes.cache.keys import Call
+from kvstore.recipes.cache.results import Results
 from kvstore.recipes.cache.waiting import Caller, Step
 from kvstore.recipes.clock import boot_time
 from kvstore.recipes.concurrency import log, uncancelled
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.client import AsyncClient, Entry
-    from kvstore.recipes.cache.results import Results
 
 BYPASS_S: Final = 5.0
 """Seconds for which calls bypass the cache after a store error, to avoid repeated timeouts."""

@@ -1,18 +1,12 @@
 """One leader among many candidates."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-from kvstore.common.names import name_text
+from kvstore.client import AsyncClient
+from kvstore.common.names import Name, name_text
 from kvstore.common.recipe_keys import ELECTION
 from kvstore.recipes.aio.lease import AsyncLease
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.client import AsyncClient
-    from kvstore.common.names import Name
 
 
 class AsyncElection(AsyncLease):

@@ -1,20 +1,13 @@
 """A copy of the keys below a prefix that follows each change."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
-from kvstore.client import LargeValue
+from kvstore.client import AsyncClient, AsyncWatch, Key, LargeValue, WatchEvent
 from kvstore.client.lowlevel import outside, replacement_check
 from kvstore.errors import ClientClosed, KVError, Unavailable
 from kvstore.recipes.concurrency import AsyncRenewal, async_call, async_notify, log
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.client import AsyncClient, AsyncWatch, Key, WatchEvent
 
 _PAUSE_S: Final = 1.0
 """Seconds before a failed watch is retried, as after a revoked token or reading too slowly."""

@@ -1,17 +1,11 @@
 """A limit on the number of calls within a time, counted over all processes."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
 
-from kvstore.common.names import name_text
+from kvstore.client import AsyncClient
+from kvstore.common.names import Name, name_text
 from kvstore.errors import BadRequest
 from kvstore.recipes.allowance import Allowance, seconds_to_wait
-
-if TYPE_CHECKING:
-    from kvstore.client import AsyncClient
-    from kvstore.common.names import Name
 
 
 class AsyncRateLimit:

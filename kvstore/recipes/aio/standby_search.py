@@ -6,18 +6,12 @@ only when their ``taken:`` key is deleted or expires. So the worker watches thos
 the searches that cannot find anything. The line's own watch reports new jobs.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
+from kvstore.client import AsyncWatch
 from kvstore.errors import KVError
 from kvstore.recipes.clock import boot_time
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.client import AsyncWatch
 
 
 class AsyncStandbySearch:

@@ -6,8 +6,6 @@ process. An object whose state cannot be read, such as a connection, is *opaque*
 its type, and the user of the description decides what follows from that.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import OrderedDict, deque

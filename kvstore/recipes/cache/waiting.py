@@ -16,8 +16,6 @@ that is cancelled or invalidated leaves only ``follows``, and the key of a proce
 expires. Neither says that the function fails, so one caller runs it and the others wait once more.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Any, Final
 from uuid import uuid4

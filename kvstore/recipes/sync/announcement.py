@@ -1,18 +1,14 @@
 # Generated from kvstore/recipes/aio/announcement.py by scripts/generate_sync_client.py.
 """Service registration: a key that exists for as long as this process lives."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
+from kvstore.client import Client
 from kvstore.client.lowlevel import check_outside
 from kvstore.errors import KVError
 from kvstore.recipes.concurrency import Renewal
 from kvstore.recipes.sync.lease import Lease
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
 
 
 class Announcement:

@@ -16,27 +16,21 @@ may have more of them than a node has watches, and a waiting line would leave ke
 `kvstore.recipes.cache.waiting` decides how long they wait.
 """
 
-from __future__ import annotations
-
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from kvstore.client import UNCONDITIONAL
+from kvstore.client import UNCONDITIONAL, Client, Entry
 from kvstore.errors import KVError, VersionConflict, WrongType
 from kvstore.recipes.cache.keys import Call
+from kvstore.recipes.cache.results import Results
 from kvstore.recipes.cache.waiting import Caller, Step
 from kvstore.recipes.clock import boot_time
 from kvstore.recipes.concurrency import log
 from kvstore.recipes.sync.hold import Hold
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.client import Client, Entry
-    from kvstore.recipes.cache.results import Results
 
 BYPASS_S: Final = 5.0
 """Seconds for which calls bypass the cache after a store error, to avoid repeated timeouts."""

@@ -1,19 +1,13 @@
 # Generated from kvstore/recipes/aio/election.py by scripts/generate_sync_client.py.
 """One leader among many candidates."""
 
-from __future__ import annotations
+from collections.abc import Callable
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-from kvstore.common.names import name_text
+from kvstore.client import Client
+from kvstore.common.names import Name, name_text
 from kvstore.common.recipe_keys import ELECTION
 from kvstore.recipes.sync.lease import Lease
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.client import Client
-    from kvstore.common.names import Name
 
 
 class Election(Lease):

@@ -10,22 +10,17 @@ The end of a block raises `LeaseLost` if its hold has ended without its knowledg
 callers have learned does not count: a health check that reads ``is_held`` tells the block nothing.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from kvstore.errors import BadRequest
 from kvstore.recipes.concurrency import caller
 from kvstore.recipes.errors import LeaseLost
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.recipes.sync.hold import Hold
+from kvstore.recipes.sync.hold import Hold
 
 
 @dataclass(eq=False)

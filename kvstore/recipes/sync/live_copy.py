@@ -1,21 +1,14 @@
 # Generated from kvstore/recipes/aio/live_copy.py by scripts/generate_sync_client.py.
 """A copy of the keys below a prefix that follows each change."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
-from kvstore.client import LargeValue
+from kvstore.client import Client, Key, LargeValue, Watch, WatchEvent
 from kvstore.client.lowlevel import outside, replacement_check
 from kvstore.errors import ClientClosed, KVError, Unavailable
 from kvstore.recipes.concurrency import Renewal, call, log, notify
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.client import Client, Key, Watch, WatchEvent
 
 _PAUSE_S: Final = 1.0
 """Seconds before a failed watch is retried, as after a revoked token or reading too slowly."""

@@ -1,18 +1,12 @@
 # Generated from kvstore/recipes/aio/rate_limit.py by scripts/generate_sync_client.py.
 """A limit on the number of calls within a time, counted over all processes."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
 
-from kvstore.common.names import name_text
+from kvstore.client import Client
+from kvstore.common.names import Name, name_text
 from kvstore.errors import BadRequest
 from kvstore.recipes.allowance import Allowance, seconds_to_wait
-
-if TYPE_CHECKING:
-    from kvstore.client import Client
-    from kvstore.common.names import Name
 
 
 class RateLimit:

@@ -7,18 +7,12 @@ only when their ``taken:`` key is deleted or expires. So the worker watches thos
 the searches that cannot find anything. The line's own watch reports new jobs.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
+from kvstore.client import Watch
 from kvstore.errors import KVError
 from kvstore.recipes.clock import boot_time
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.client import Watch
 
 
 class StandbySearch:

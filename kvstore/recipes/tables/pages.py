@@ -1,15 +1,11 @@
 """The range of entries that a page of a table covers, and the cursor that continues it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from kvstore.errors import BadRequest
 from kvstore.recipes.tables.indexes import successor
-
-if TYPE_CHECKING:
-    from kvstore.recipes.tables.schema import Schema
+from kvstore.recipes.tables.schema import Schema
 
 
 class TablePage[V = Any](NamedTuple):

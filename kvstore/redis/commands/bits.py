@@ -1,15 +1,9 @@
 """Bit commands on strings. Bit 0 is the most significant bit of the first byte."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from kvstore.redis.commands.strings import STRING_BYTES_MAX, change, text_at, text_bounds
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import RedisError, syntax_error
-
-if TYPE_CHECKING:
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 def _bit_position(offset: bytes) -> tuple[int, int]:

@@ -1,21 +1,16 @@
 """Run a sequence of commands, such as the body of a MULTI, in one transaction."""
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
+from kvstore.common.redis_keys import Head
 from kvstore.redis.commands.table import Command
 from kvstore.redis.errors import RedisError, ScriptPending, TooManyConflicts
 from kvstore.redis.execution.units import Wait
 from kvstore.redis.protocol.replies import NULL_ARRAY
 from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.transaction import Transaction
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.common.redis_keys import Head
 
 Call = tuple[Command, list[bytes]]
 

@@ -1,10 +1,9 @@
 """The commands of consumer groups."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.redis.commands.streams import read_arguments
 from kvstore.redis.commands.strings import kind_of
@@ -24,11 +23,7 @@ from kvstore.redis.storage.streams import (
     shown_entry,
     shown_id,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 _EXAMINED_PER_CLAIM: Final = 10
 """Number of pending entries that XAUTOCLAIM examines for each entry that it may return."""

@@ -1,7 +1,5 @@
 """Arithmetic for INCRBYFLOAT. Emulates the x86-64 ``long double`` that Redis uses."""
 
-from __future__ import annotations
-
 from decimal import Decimal, InvalidOperation
 from fractions import Fraction
 from typing import Final

@@ -1,19 +1,14 @@
 """Hashes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from kvstore.redis.commands.decimals import long_double, sum_of
 from kvstore.redis.commands.table import INTEGER_MAX, INTEGER_MIN, command, integer
 from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.protocol.replies import OK, Pairs
 from kvstore.redis.storage.containers import Hash
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 def _set_all(tx: Transaction, name: bytes, pairs: Sequence[bytes], what: str) -> int:

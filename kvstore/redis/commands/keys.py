@@ -1,9 +1,8 @@
 """Commands for keys of any type: existence, deletion, time to live, renaming and copying."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.common.redis_keys import Collection, Head
 from kvstore.redis.commands.strings import UNIX_MS_MAX, kind_of, store, text_at
@@ -12,11 +11,7 @@ from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.protocol.patterns import literal_prefix, matcher
 from kvstore.redis.protocol.replies import OK, Status
 from kvstore.redis.storage.containers import KINDS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 @command("del", -2, keys=ALL_KEYS, joined=sum)

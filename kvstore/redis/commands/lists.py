@@ -1,9 +1,8 @@
 """List commands, including the blocking ones such as BRPOP."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.redis.commands.table import (
     Options,
@@ -18,11 +17,7 @@ from kvstore.redis.commands.waiting import wait_for, wait_to_pop
 from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.protocol.replies import NULL_ARRAY, OK
 from kvstore.redis.storage.containers import List
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 def _push(*, left: bool, must_exist: bool = False) -> Callable[..., int]:

@@ -4,16 +4,12 @@ The message reaches subscribers after its commit group has committed. So a messa
 delivered only if the other commands have taken effect.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.redis.commands.strings import STRING_BYTES_MAX
 from kvstore.redis.commands.table import NO_KEYS, command
 from kvstore.redis.errors import RedisError
-
-if TYPE_CHECKING:
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 @command("publish", 3, keys=NO_KEYS)

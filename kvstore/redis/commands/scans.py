@@ -1,9 +1,8 @@
 """SCAN, HSCAN, SSCAN and ZSCAN: iterate over keys, or a collection's entries, with a cursor."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from kvstore.redis.commands.strings import kind_of
 from kvstore.redis.commands.table import NO_KEYS, Options, command, integer
@@ -11,13 +10,8 @@ from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.protocol.patterns import literal_prefix, matcher
 from kvstore.redis.protocol.replies import format_float
 from kvstore.redis.storage.containers import Hash, Set, SortedSet, unpack_score
-from kvstore.redis.storage.cursors import unknown_cursor
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.redis.storage.cursors import Cursors
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.cursors import Cursors, unknown_cursor
+from kvstore.redis.storage.transaction import Transaction
 
 COUNT_MAX: Final = 1_000
 

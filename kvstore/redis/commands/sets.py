@@ -1,18 +1,13 @@
 """Sets."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from kvstore.redis.commands.table import ALL_KEYS, command, count_up_to_limit, counted_keys, integer
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.containers import Set
 from kvstore.redis.storage.missing import each
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 @command("sadd", -3)

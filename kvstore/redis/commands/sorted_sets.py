@@ -1,10 +1,9 @@
 """Sorted sets."""
 
-from __future__ import annotations
-
 import math
 import operator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from kvstore.redis.commands.table import (
     Options,
@@ -22,11 +21,7 @@ from kvstore.redis.errors import RedisError, WrongKind, syntax_error
 from kvstore.redis.protocol.replies import NULL_ARRAY, Pairs
 from kvstore.redis.storage.containers import Set, SortedSet, pack_score, unpack_score
 from kvstore.redis.storage.missing import each
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 Ranked = list[tuple[bytes, float]]
 

@@ -1,8 +1,7 @@
 """Stream commands that need no consumer group: XADD, XREAD, XRANGE, XTRIM and others."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 from kvstore.redis.commands.table import Options, command, integer
 from kvstore.redis.commands.waiting import wait_for
@@ -20,11 +19,7 @@ from kvstore.redis.storage.streams import (
     read_interval,
     shown_id,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 class _Trim(NamedTuple):

@@ -1,8 +1,6 @@
 """String commands, including counters such as INCR."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.common.redis_keys import Head
@@ -19,9 +17,7 @@ from kvstore.redis.errors import RedisError, not_an_integer, syntax_error
 from kvstore.redis.protocol.replies import OK
 from kvstore.redis.storage.containers import LongString
 from kvstore.redis.storage.missing import each
-
-if TYPE_CHECKING:
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 RECORD_BYTES_MAX: Final = VALUE_BYTES_MAX - 5
 """Maximum length of a string that is stored in a single record."""

@@ -10,19 +10,14 @@ A command is a function of a transaction and its arguments, registered under its
 counts from the end. If the positions vary, the function ``finds`` returns the keys instead.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from inspect import CO_VARARGS
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.redis.errors import RedisError, not_a_float, not_an_integer, syntax_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 Keys = tuple[int, int, int]
 NO_KEYS: Final = (0, 0, 0)

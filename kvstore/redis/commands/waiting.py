@@ -1,18 +1,13 @@
 """Helpers for blocking commands: build the `Wait` result that retries a command later."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from kvstore.redis.commands.strings import kind_of
 from kvstore.redis.commands.table import integer
 from kvstore.redis.execution.units import Wait
 from kvstore.redis.protocol.replies import NULL_ARRAY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 def wait_for(

@@ -9,21 +9,15 @@ After a few requests, each request therefore also reads ahead: as many neighbour
 pages as the command has used so far. So the number of runs grows with the logarithm of the pages.
 """
 
-from __future__ import annotations
+from collections.abc import Iterator
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from kvstore.common.redis_keys import Collection
+from kvstore.common.redis_keys import Collection, PageId
 from kvstore.redis.errors import TooManyConflicts
+from kvstore.redis.storage.cache import Fetch, PageCache
 from kvstore.redis.storage.missing import Missing
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.common.redis_keys import PageId
-    from kvstore.redis.storage.cache import Fetch, PageCache
-    from kvstore.redis.storage.snapshots import Repair
-    from kvstore.redis.storage.transaction import CacheView, Transaction
+from kvstore.redis.storage.snapshots import Repair
+from kvstore.redis.storage.transaction import CacheView, Transaction
 
 ATTEMPTS_MAX: Final = 100
 """Limit on the failed attempts (conflicts or no progress) of one group or read-only command."""

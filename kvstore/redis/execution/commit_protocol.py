@@ -21,8 +21,6 @@ A `State` names the step that `Committer` performs next, and an `Event` is the r
 An error of the store, or cancellation, ends the group in any state.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, auto
 from typing import Final
 

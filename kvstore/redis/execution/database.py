@@ -1,10 +1,9 @@
 """A Redis database: its partitions, and the operations that list all of its keys."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.redis_keys import DRAFT, HEAD, OWNER, heads_prefix, partition_of, tag_of
 from kvstore.common.tasks import start_restarting
@@ -12,14 +11,10 @@ from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.flushes import Flushes
 from kvstore.redis.execution.garbage import Sweeper
 from kvstore.redis.execution.partition import Partition
+from kvstore.redis.execution.subscriptions import Subscriptions
+from kvstore.redis.storage.cursors import Cursors
 from kvstore.redis.storage.layouts import Layout
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from kvstore.redis.execution.subscriptions import Subscriptions
-    from kvstore.redis.storage.cursors import Cursors
-    from kvstore.redis.storage.store import Store
+from kvstore.redis.storage.store import Store
 
 PARTITIONS_KEPT_MAX: Final = 1_024
 """After this many new partitions, a spread database discards the idle ones."""

@@ -4,21 +4,16 @@ The client is answered at the end, also with ``ASYNC``: other gateways see a key
 deleted, and a gateway that is killed deletes no more.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.log import get_logger
 from kvstore.common.tasks import shielded, start_handled
 from kvstore.redis.errors import RedisError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
-
-    from kvstore.redis.execution.partition import Partition
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.execution.partition import Partition
+from kvstore.redis.storage.transaction import Transaction
 
 log = get_logger(__name__)
 

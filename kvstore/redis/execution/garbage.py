@@ -16,30 +16,24 @@ restore a head may be older than its pages, so a page is removed only if two con
 found it unused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.lowlevel import text_key
 from kvstore.common.log import get_logger
-from kvstore.common.redis_keys import DRAFT, OWNER, PAGE, Collection, page_suffix
+from kvstore.common.redis_keys import DRAFT, OWNER, PAGE, Collection, PageId, page_suffix
 from kvstore.errors import KVError
 from kvstore.redis.errors import RedisError
+from kvstore.redis.execution.partition import Partition
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.containers import KINDS
 from kvstore.redis.storage.removal import remove_draft, remove_pages
+from kvstore.redis.storage.store import Store
+from kvstore.redis.storage.transaction import Transaction
 from kvstore.values.codec import unpack_value
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.common.redis_keys import PageId
-    from kvstore.redis.execution.partition import Partition
-    from kvstore.redis.storage.store import Store
-    from kvstore.redis.storage.transaction import Transaction
 
 log = get_logger(__name__)
 

@@ -7,8 +7,6 @@ A blocking command, such as ``BLPOP``, returns `Wait` if it finds no item. It ru
 group that fills one of its keys. So a waiting client gets its item in the batch that stores it.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING, Any, Final
 

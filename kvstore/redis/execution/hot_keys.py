@@ -11,14 +11,10 @@ the lock of a gateway that keeps losing to our writes, and turns are cheaper for
 A wrong prediction costs a conflict or a needless turn. It never affects the result of a command.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from kvstore.redis.storage.cache import forget_oldest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 HOT_S: Final = 1.0
 """How long a key stays hot after it was last marked."""

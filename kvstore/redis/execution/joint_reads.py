@@ -12,11 +12,11 @@ Writes have no such shortcut. Only a two-phase commit could keep their order acr
 locks would extend the outage of one slot to keys in the others.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from kvstore.cluster.records import Record
 from kvstore.common.redis_keys import (
     HEAD,
     Collection,
@@ -27,17 +27,12 @@ from kvstore.common.redis_keys import (
 )
 from kvstore.errors import KVError
 from kvstore.redis.execution.attempts import EXACT_REQUESTS_MAX
+from kvstore.redis.execution.database import Database
 from kvstore.redis.storage.cache import head_of
 from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.transaction import CacheView, Transaction
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from kvstore.cluster.records import Record
-    from kvstore.redis.execution.database import Database
-
-    Commands = Callable[[Transaction], list[Any]]
+type Commands = Callable[[Transaction], list[Any]]
 
 JOINT_KEYS_MAX: Final = 256
 """Limit on the keys of the commands that are read jointly, whose values are in memory at once."""

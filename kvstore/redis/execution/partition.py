@@ -11,17 +11,17 @@ an item for a blocked command. Subscribers cannot watch all partitions of a spre
 main partition stores all messages. Any other hands them over between its commit and its replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from kvstore.client import WatchEvent
 from kvstore.common.log import get_logger
-from kvstore.common.redis_keys import NOTIFICATION
+from kvstore.common.redis_keys import NOTIFICATION, Head, Watched
 from kvstore.common.tasks import shielded, start_logged, start_restarting
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.redis.errors import (
@@ -34,22 +34,16 @@ from kvstore.redis.errors import (
 from kvstore.redis.execution.attempts import ATTEMPTS_MAX, Attempts
 from kvstore.redis.execution.committer import Committer
 from kvstore.redis.execution.groups import Group
+from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.execution.units import TIMED_OUT, Unit
 from kvstore.redis.storage import absences, notifications
 from kvstore.redis.storage.cache import PageCache
+from kvstore.redis.storage.cursors import Cursors
 from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.removal import remove_draft, remove_pages
 from kvstore.redis.storage.snapshots import Repair
+from kvstore.redis.storage.store import Store
 from kvstore.redis.storage.transaction import CacheView, Transaction
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from kvstore.client import WatchEvent
-    from kvstore.common.redis_keys import Head, Watched
-    from kvstore.redis.execution.subscriptions import Subscriptions
-    from kvstore.redis.storage.cursors import Cursors
-    from kvstore.redis.storage.store import Store
 
 log = get_logger(__name__)
 

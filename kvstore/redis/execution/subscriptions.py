@@ -5,16 +5,12 @@ publisher, and a subscriber receives it through a watch with its own access toke
 decide which databases a subscriber hears.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from kvstore.redis.protocol.patterns import matcher
 from kvstore.redis.protocol.replies import Push
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 
 class Subscriptions:

@@ -1,15 +1,11 @@
 """The library ``bit`` of scripts: operations on 32 bits, with signed results."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import reduce
 from operator import and_, or_, xor
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.redis.lua.values import Functions, number
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _ALL = 0xFFFF_FFFF
 

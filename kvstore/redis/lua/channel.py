@@ -3,8 +3,6 @@
 A message is one byte for its type, followed by its fields as MessagePack.
 """
 
-from __future__ import annotations
-
 import selectors
 from multiprocessing.connection import Connection
 from types import NoneType

@@ -1,7 +1,5 @@
 """The library ``cjson`` of scripts: JSON whose strings may have any bytes."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

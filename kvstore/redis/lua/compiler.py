@@ -1,7 +1,5 @@
 """Compiles scripts, and reads the flags in their first line."""
 
-from __future__ import annotations
-
 from hashlib import sha1
 from typing import Final
 

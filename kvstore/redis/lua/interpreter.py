@@ -5,10 +5,9 @@ script has no access to files, modules or Python. It cannot load bytecode, which
 sandbox.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from hashlib import sha1
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from lupa import lua51
 
@@ -27,9 +26,6 @@ from kvstore.redis.protocol.replies import (
     Truth,
     format_float,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 ITEM_BYTES: Final = 32
 """The memory charged for each value that is converted to Python, in addition to its text."""

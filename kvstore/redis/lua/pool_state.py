@@ -13,8 +13,6 @@ Invariants: at most `PROCESSES_MAX` processes are alive, at most one of them is 
 a script waits, some process is STARTING or BUSY, so that an event will come.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

@@ -4,27 +4,22 @@ Most scripts end in less than a millisecond, so the gateway blocks its event loo
 them. A slower script keeps its process and continues in the background (`kvstore.redis.scripting`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.log import get_logger
 from kvstore.redis.errors import RedisError
 from kvstore.redis.lua.channel import Channel
+from kvstore.redis.lua.jobs import CursorQuestion, Guess, Job, Needs, Outcome, State
 from kvstore.redis.lua.pool_state import Event, PoolState
 from kvstore.system.signals import ALARM, HAS_ALARMS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.redis.lua.jobs import CursorQuestion, Guess, Job, Needs, Outcome, State
 
 log = get_logger(__name__)
 

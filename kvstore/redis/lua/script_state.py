@@ -19,16 +19,11 @@ used only in a transaction that would give the script the same inputs. The end o
 the call only if the process had begun the run, and the run was not speculative.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.redis.lua.jobs import Needs, State
-
-if TYPE_CHECKING:
-    from kvstore.redis.errors import RedisError
-    from kvstore.redis.lua.jobs import Outcome
+from kvstore.redis.errors import RedisError
+from kvstore.redis.lua.jobs import Needs, Outcome, State
 
 INCOMPLETE_RUNS_MAX: Final = 3
 """After this many runs that missed records, the next run waits while the gateway loads them."""

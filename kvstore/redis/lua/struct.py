@@ -14,16 +14,12 @@ A format has these options; spaces are skipped.
 ==============  ====================================================================
 """
 
-from __future__ import annotations
-
 import re
 import struct
-from typing import TYPE_CHECKING, Any, Final, Literal
+from collections.abc import Iterator
+from typing import Any, Final, Literal
 
 from kvstore.redis.lua.values import Functions, LuaFault, number, text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _SIZES: Final = {"b": 1, "h": 2, "i": 4, "l": 8, "t": 8, "f": 4, "d": 8, "x": 1, "c": 1, "s": 0}
 _INTEGER_BYTES_MAX: Final = 32

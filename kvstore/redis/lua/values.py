@@ -12,8 +12,6 @@ table           dict
 `items_of` says whether a table is an array. Lists become tables, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -12,15 +12,15 @@ The time limit is an alarm signal that kills the process. It therefore also work
 in C code, such as pattern matching, and after the gateway has died.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import kvstore.redis.commands  # noqa: F401 - registers the commands
+from kvstore.common.redis_keys import Node, PageId
 from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.groups import DRAFT_BYTES_MAX, UNIT_BYTES_MAX
@@ -44,11 +44,6 @@ from kvstore.redis.storage.cursors import CURSOR_MAX, Cursors
 from kvstore.redis.storage.missing import Missing
 from kvstore.redis.storage.transaction import UNKNOWN, CacheView, Changes, Transaction
 from kvstore.redis.storage.tree import PAGE_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.common.redis_keys import Node, PageId
 
 UNKNOWN_KEYS_MAX: Final = 16
 """After this many keys that the gateway had not loaded, a run assumes further keys are absent."""

@@ -12,17 +12,13 @@ the previous one, and taking its first match is always correct. So there is no b
 matching takes at most O(pattern length * name length).
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.redis_keys import NAME_BYTES_MAX
 from kvstore.redis.errors import RedisError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 PATTERN_BYTES_MAX: Final = 4_096
 """The longest pattern, which is about the length of the longest key."""

@@ -25,8 +25,6 @@ set               array                       set
 `kvstore.redis.protocol.requests` reads what clients send.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ r"""Parses requests: each command is an array of bulk strings, or an inline comm
 not parse inline commands.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

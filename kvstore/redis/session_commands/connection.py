@@ -1,20 +1,15 @@
 """Commands that authenticate, configure, list and end connections."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from kvstore.redis.commands.table import Options, integer
 from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.execution.units import TIMED_OUT
 from kvstore.redis.protocol.replies import OK, PONG, VERSION, Status
+from kvstore.redis.session import Session
 from kvstore.redis.session_table import session_command, unknown
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.redis.session import Session
 
 
 @session_command("ping", -1)

@@ -1,20 +1,16 @@
 """Commands that iterate over all keys of a database."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.common.redis_keys import decode_fields, encode
 from kvstore.redis.commands.scans import IN_STORE, Scan, of_kind
 from kvstore.redis.protocol.patterns import literal_prefix, matcher
 from kvstore.redis.protocol.replies import OK
+from kvstore.redis.session import Session
 from kvstore.redis.session_table import session_command
-
-if TYPE_CHECKING:
-    from kvstore.redis.session import Session
 
 RANDOM_KEYS: Final = 1_000
 """RANDOMKEY chooses among this many keys."""

@@ -1,17 +1,13 @@
 """Pub/sub commands: SUBSCRIBE, UNSUBSCRIBE, their pattern forms, and PUBSUB."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.redis.errors import RedisError
+from kvstore.redis.execution.subscriptions import Subscriptions
 from kvstore.redis.protocol.patterns import matcher
 from kvstore.redis.protocol.replies import Push
+from kvstore.redis.session import Session
 from kvstore.redis.session_table import session_command, unknown
-
-if TYPE_CHECKING:
-    from kvstore.redis.execution.subscriptions import Subscriptions
-    from kvstore.redis.session import Session
 
 LAST_UNSUBSCRIBE_DELAY_S: Final = 0.02
 """Delay of the reply that confirms a client's last unsubscription, unless the client sends more.

@@ -1,21 +1,16 @@
 """Commands about the server."""
 
-from __future__ import annotations
-
 import os
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.common.redis_keys import tag_of
 from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.errors import RedisError
 from kvstore.redis.protocol.patterns import matcher
 from kvstore.redis.protocol.replies import OK, VERSION, Status
+from kvstore.redis.session import Session
 from kvstore.redis.session_table import SESSION_COMMANDS, session_command, unknown
-
-if TYPE_CHECKING:
-    from kvstore.redis.session import Session
-
 
 STARTED_AT: Final = time.time()
 

@@ -1,19 +1,15 @@
 """MULTI and WATCH, and SCRIPT, which manages the cache of scripts for EVALSHA."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.redis.commands.calls import Call, Calls
 from kvstore.redis.commands.table import Command, integer
 from kvstore.redis.errors import RedisError
 from kvstore.redis.protocol.replies import OK
+from kvstore.redis.session import Session
 from kvstore.redis.session_table import SessionCommand, session_command, unknown
-
-if TYPE_CHECKING:
-    from kvstore.redis.session import Session
-    from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.transaction import Transaction
 
 
 @session_command("multi", 1, in_multi="now")

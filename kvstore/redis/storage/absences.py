@@ -8,8 +8,6 @@ A batch that creates hundreds of keys deletes the absence record `ALL` instead, 
 on both records. An absence record expires after ten minutes, and a later ``EXEC`` is refused.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put

@@ -5,8 +5,6 @@ condition for every key in its read set. A cached page is never wrong, because r
 by a digest of their content.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

@@ -10,24 +10,19 @@ If the nodes' clocks are too far apart for that measurement, the gateway has onl
 clock. It then refuses times to live, as the nodes do, and measures until it has their time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.client.lowlevel import async_run_flow, cluster_time
+from kvstore.client import AsyncClient, ClientCore
+from kvstore.client.lowlevel import Flow, async_run_flow, cluster_time
 from kvstore.cluster.clock_vote import JUMP_MS, ROUND_TRIP_MS_MAX
 from kvstore.cluster.old_forms import expiry_as_ttl
 from kvstore.cluster.operations import CLOCKS, Failed, Put
 from kvstore.common.redis_keys import CLOCK, NOTHING
 from kvstore.common.tasks import shielded, start_logged
 from kvstore.errors import DiskFull, KVError, OutcomeUnknown, Overloaded, Unavailable
-
-if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, ClientCore
-    from kvstore.client.lowlevel import Flow
 
 MEASURE_INTERVAL_S: Final = 60.0
 """The interval between two measurements of the nodes' clock."""

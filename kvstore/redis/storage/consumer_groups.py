@@ -5,18 +5,14 @@ sorted by group and id. So a group needs no storage for the other entries of the
 one consumer's pending entries reads those of the whole group.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 import msgspec
 
 from kvstore.common.redis_keys import encode
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.streams import FIRST_ID, LAST_ID, METADATA, PENDING, Stream
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 _GROUP = b"g"
 _CONSUMER = b"h"

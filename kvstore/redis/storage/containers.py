@@ -4,26 +4,20 @@ Each change is written into the transaction at once. A collection without entrie
 not exist.
 """
 
-from __future__ import annotations
-
 import math
 import struct
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from random import Random
-from typing import TYPE_CHECKING, ClassVar, Final, Self
+from typing import ClassVar, Final, Self
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
-from kvstore.common.redis_keys import Collection, Head, encode
+from kvstore.common.redis_keys import Collection, Head, Node, Ref, encode
 from kvstore.redis.errors import RedisError, WrongKind
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.missing import each
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from kvstore.common.redis_keys import Node, Ref
-    from kvstore.redis.storage.transaction import Transaction
-    from kvstore.redis.storage.tree import Entry
+from kvstore.redis.storage.transaction import Transaction
+from kvstore.redis.storage.tree import Entry
 
 REPEATED_MAX: Final = 1_000_000
 """Limit on the entries that a command such as SRANDMEMBER returns if repeats are allowed."""

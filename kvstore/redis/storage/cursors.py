@@ -1,7 +1,5 @@
 """Scan cursors, and the bounded cache that holds them and the sources of scripts."""
 
-from __future__ import annotations
-
 import secrets
 from collections import OrderedDict
 from typing import Final

@@ -10,20 +10,15 @@ late it arrives, and no page can be added. So nothing depends on clocks, and bot
 at the same moment.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 import msgspec
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
 from kvstore.common.redis_keys import DRAFT, PAGE, encode
+from kvstore.redis.storage.store import Store, Write
 from kvstore.values.codec import unpack_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from kvstore.redis.storage.store import Store, Write
 
 PART_BYTES: Final = 4 * 1_048_576
 """Limit on one batch of pages, so that other clients of the node never wait long."""

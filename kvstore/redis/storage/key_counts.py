@@ -6,21 +6,16 @@ count, and starts a new count in the background only if that result is old. The 
 the number of keys, which bounds the load on the nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from kvstore.common.log import get_logger
 from kvstore.common.redis_keys import heads_prefix, is_head
 from kvstore.common.tasks import start_logged
 from kvstore.errors import AuthError, KVError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.redis.storage.store import Store
+from kvstore.redis.storage.store import Store
 
 log = get_logger(__name__)
 

@@ -13,10 +13,8 @@ order, which lets exactly one layout win a race. The layout is named in the reco
 its value, so that the batch also works for a token that may write but not read.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.operations import ABSENT, Delete, Put
 from kvstore.common.log import get_logger
@@ -32,10 +30,7 @@ from kvstore.common.redis_keys import (
 )
 from kvstore.common.tasks import shielded, start_handled
 from kvstore.redis.errors import RedisError
-from kvstore.redis.storage.store import unless_forbidden
-
-if TYPE_CHECKING:
-    from kvstore.redis.storage.store import Store
+from kvstore.redis.storage.store import Store, unless_forbidden
 
 log = get_logger(__name__)
 

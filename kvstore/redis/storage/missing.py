@@ -1,15 +1,9 @@
 """Cache misses: the records that a command needs before it can run."""
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Mapping
 
-from typing import TYPE_CHECKING
-
+from kvstore.common.redis_keys import PageId
 from kvstore.redis.errors import RedisError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from kvstore.common.redis_keys import PageId
 
 
 class Missing(Exception):

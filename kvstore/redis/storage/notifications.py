@@ -13,10 +13,8 @@ because a gateway that misses one of those can retry all its blocked commands in
 The reference is part of the first of the three fields, and the second has the messages that fit.
 """
 
-from __future__ import annotations
-
 import secrets
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -25,12 +23,10 @@ from kvstore.cluster.operations import Put
 from kvstore.common.log import get_logger
 from kvstore.common.redis_keys import NOTIFICATION, OVERFLOW, Notification, Overflow, encode
 from kvstore.errors import KVError
+from kvstore.redis.storage.store import Store, Write
+from kvstore.redis.storage.transaction import Transaction
 
-if TYPE_CHECKING:
-    from kvstore.redis.storage.store import Store, Write
-    from kvstore.redis.storage.transaction import Transaction
-
-    Messages = list[tuple[bytes, bytes]]
+type Messages = list[tuple[bytes, bytes]]
 
 log = get_logger(__name__)
 

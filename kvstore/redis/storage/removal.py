@@ -1,14 +1,10 @@
 """Deletes the pages of collections that no key refers to."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.redis_keys import OWNER, PAGE
 from kvstore.redis.storage.drafts import claim
-
-if TYPE_CHECKING:
-    from kvstore.redis.storage.store import Store
+from kvstore.redis.storage.store import Store
 
 PAGES_AT_ONCE: Final = 500
 

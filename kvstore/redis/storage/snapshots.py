@@ -11,8 +11,6 @@ There are four ways to know that records were all current at one moment, from ch
 All four need only the right to read, and delay no writer.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.records import Record
     from kvstore.redis.storage.store import Store
 
-    Records = dict[bytes, Record | None]
+type Records = dict[bytes, Record | None]
 
 OVERHEAD_BYTES: Final = 64
 """Upper bound on the encoding overhead of one condition."""

@@ -1,15 +1,16 @@
 """The gateway's access to the cluster: multi-key reads, conditional batches, turns and watches."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.client import AsyncClient, ClientCore
+from kvstore.client import AsyncClient, AsyncWatch, ClientCore
 from kvstore.client.lowlevel import (
     AsyncDriver,
+    Outcome,
     OwnId,
     StreamTransport,
+    Target,
     Unsettled,
     operation_id_from_text,
     read_records,
@@ -17,20 +18,24 @@ from kvstore.client.lowlevel import (
     shown,
     validate_absent,
 )
-from kvstore.cluster.operations import ABSENT, Absent, Atomic, Conflict, Done, Found, Get
-from kvstore.cluster.records import decode_record
+from kvstore.cluster.operations import (
+    ABSENT,
+    Absent,
+    Atomic,
+    Check,
+    Conflict,
+    Delete,
+    Done,
+    Found,
+    Get,
+    Put,
+    PutManifest,
+)
+from kvstore.cluster.records import Record, decode_record
 from kvstore.errors import AuthError
 from kvstore.redis.storage.clock import Clock
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from kvstore.client import AsyncWatch
-    from kvstore.client.lowlevel import Outcome, Target
-    from kvstore.cluster.operations import Check, Delete, Put, PutManifest
-    from kvstore.cluster.records import Record
-
-    Write = Put | PutManifest | Delete | Check
+type Write = Put | PutManifest | Delete | Check
 
 SETTLING_ATTEMPTS_MAX: Final = 10
 """Limit on retries of a batch with an unknown outcome. Retries reuse the operation id."""

@@ -9,9 +9,8 @@ grow, even after the newest entry is deleted. So a stream stores its last id, an
 when it is empty.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
@@ -19,9 +18,6 @@ from kvstore.common.redis_keys import decode_fields, encode
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.containers import KINDS, Hash
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 FIRST_ID: Final = bytes(16)
 LAST_ID: Final = b"\xff" * 16

@@ -10,23 +10,26 @@ the outer one when the command succeeds. All levels share one read set. It holds
 and the commit succeeds only if all of them still have their cached versions.
 """
 
-from __future__ import annotations
-
 import secrets
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
-from kvstore.common.redis_keys import ALL, ID_BYTES, NAME_BYTES_MAX, Collection, Head, Node, PageId
+from kvstore.common.redis_keys import (
+    ALL,
+    ID_BYTES,
+    NAME_BYTES_MAX,
+    Collection,
+    Head,
+    Node,
+    PageId,
+    Ref,
+    Watched,
+)
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.cursors import Cursors
 from kvstore.redis.storage.missing import Missing, each
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-
-    from kvstore.common.redis_keys import Ref, Watched
-
 
 MANY_PAGES: Final = 256
 """Fewer short pages than this always fit into a batch, so their bytes are not counted."""

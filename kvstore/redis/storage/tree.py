@@ -18,22 +18,16 @@ truncated only if that key is longer than a page. A split leaves at least two ch
 node, however long their separators are, so the depth is logarithmic in the number of entries.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, chain, pairwise
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
-from kvstore.common.redis_keys import Node
+from kvstore.common.redis_keys import Node, Ref
 from kvstore.redis.errors import RedisError
 from kvstore.redis.storage.missing import each
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from kvstore.common.redis_keys import Ref
 
 PAGE_BYTES: Final = 4_096
 """The size above which a page is split. An entry larger than this gets its own page."""

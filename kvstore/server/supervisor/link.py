@@ -8,22 +8,17 @@ On stdout the process writes a line each second, which is a `Membership` in JSON
 also its heartbeat. The line ``null`` says that the node is starting, which may take any time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.topology.document import Topology
 from kvstore.system.signals import KILL, die_with_parent
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Topology
 
 SUPERVISED_VARIABLE: Final = "RINGKV_SUPERVISED"
 """The environment variable that tells a process that a supervisor has started it."""

@@ -5,15 +5,16 @@ Process i is the node ``NAME.i``, with all ports raised by i, and joins through 
 budgets for memory, key logs and scrubbing are those of the machine, and are divided equally.
 """
 
-from __future__ import annotations
-
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import NAME_BYTES_MAX
 from kvstore.cluster.replication.retention import default_budget
+from kvstore.cluster.topology.document import Topology
 from kvstore.common.listening import open_sockets
 from kvstore.common.setting_values import (
     CACHE_BYTES_MIN,
@@ -22,18 +23,12 @@ from kvstore.common.setting_values import (
     split_address,
 )
 from kvstore.errors import SetupError, system_reason
+from kvstore.server.settings import NodeSettings
+from kvstore.server.supervisor.link import Membership
 from kvstore.storage.datadir import has_store
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.process_dirs import further_stores, process_dir, read_record
 from kvstore.system.resources import usable_cpus
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.server.settings import NodeSettings
-    from kvstore.server.supervisor.link import Membership
 
 PORT_MAX: Final = 65_535
 

@@ -15,8 +15,6 @@ A key is untrusted input. It goes into the handshake with a node, and never into
 If the store needs no authentication, neither does the gateway.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -14,20 +14,15 @@ the ``<think>`` block of the last message, or add a second one, or omit the empt
 ``enable_thinking: false`` stands for. A `TemplateCheck` finds that out before the answer goes on.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import Raw
 
-from kvstore.serving.calls import CHAT, MAX_TOKENS, raw
-
-if TYPE_CHECKING:
-    from kvstore.serving.calls import Call
-    from kvstore.serving.transcript import Transcript
+from kvstore.serving.calls import CHAT, MAX_TOKENS, Call, raw
+from kvstore.serving.transcript import Transcript
 
 _HARMLESS: Final = frozenset(
     {"model", "messages", "stream", "stream_options", "temperature", "top_p", "top_k", "min_p"}

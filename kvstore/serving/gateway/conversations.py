@@ -11,17 +11,12 @@ gateways agree on it. Two kinds of traffic need more, which each gateway learns 
   share its load. So a document keeps its requests together until many conversations use it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
 
 SESSION_HEADERS: Final = ("x-session-id", "session-id", "session_id")
 """Request headers that can carry a session id. They are in lower case, as in gRPC metadata."""

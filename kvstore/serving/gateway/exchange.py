@@ -3,38 +3,29 @@
 `failover` has the states of a request and decides who is to blame for a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+import aiohttp
 
 from kvstore.common.backoff import backoff_s
 from kvstore.common.log import get_logger
-from kvstore.serving.calls import unknown_response
+from kvstore.serving.calls import Call, unknown_response
 from kvstore.serving.gateway.continuation import Continuation, continuation_of
 from kvstore.serving.gateway.conversations import conversation_of
 from kvstore.serving.gateway.failover import Failover, State
-from kvstore.serving.gateway.metrics import Outcome
-from kvstore.serving.gateway.replies import Attempt, Failure, ReplicaFailed, Reply, TimeLimits
+from kvstore.serving.gateway.metrics import GatewayMetrics, Outcome
+from kvstore.serving.gateway.replicas import KnownReplica, Replicas
+from kvstore.serving.gateway.replies import Attempt, Failure, ReplicaFailed, Reply, Send, TimeLimits
 from kvstore.serving.gateway.use import Use
 from kvstore.serving.headers import REQUEST_HEADERS
 from kvstore.serving.problems import Problem
-from kvstore.serving.records import EXTERNAL
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    import aiohttp
-
-    from kvstore.serving.calls import Call
-    from kvstore.serving.gateway.metrics import GatewayMetrics
-    from kvstore.serving.gateway.replicas import KnownReplica, Replicas
-    from kvstore.serving.gateway.replies import Send
-    from kvstore.serving.records import ReplicaRecord
-    from kvstore.serving.transcript import Transcript
+from kvstore.serving.records import EXTERNAL, ReplicaRecord
+from kvstore.serving.transcript import Transcript
 
 log = get_logger(__name__)
 

@@ -24,15 +24,11 @@ one replica failed, no second try   it leaves the rotation after a timeout, or i
 ==================================  ===============================================================
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvstore.serving.gateway.replicas import KnownReplica
 from kvstore.serving.gateway.replies import Failure
-
-if TYPE_CHECKING:
-    from kvstore.serving.gateway.replicas import KnownReplica
 
 ENGINE_FAILURES_MAX: Final = 2
 """Number of engine failures after which a request is not retried: it might crash every engine."""

@@ -12,8 +12,6 @@ it reads a body, and then calls `Gateway.answer`::
     usage         records the usage, however the request has ended
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager, suppress

@@ -7,14 +7,14 @@ All methods are registered as if the client sent a stream. On the wire that is t
 then reads no message before the key was checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import grpc
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
@@ -24,16 +24,11 @@ from google.protobuf.struct_pb2 import Struct
 from kvstore.common.setting_values import join_address
 from kvstore.errors import SetupError
 from kvstore.serving.calls import CHAT, COMPLETIONS, Endpoint
+from kvstore.serving.gateway.gateway import Gateway
 from kvstore.serving.gateway.replies import ClientLeft
 from kvstore.serving.ports import BODY_BYTES_MAX, FIRST_REQUEST_S, Port
 from kvstore.serving.problems import Problem
 from kvstore.serving.transcript import data_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-    from pathlib import Path
-
-    from kvstore.serving.gateway.gateway import Gateway
 
 SERVICE: Final = "ringkv.models.v1.Models"
 

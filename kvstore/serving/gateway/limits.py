@@ -12,8 +12,6 @@ Outside AVAILABLE, only a background probe asks the store, and each gateway appl
 itself (`quota`). Every change of state is logged, and every such request is counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,15 +1,12 @@
 """The Prometheus metrics of a gateway."""
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 from functools import cache
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
 
-if TYPE_CHECKING:
-    from kvstore.serving.gateway.use import Use
+from kvstore.serving.gateway.use import Use
 
 _BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1, 2, 5, 10, 20, 60, 120)
 

@@ -8,8 +8,6 @@ While the store does not answer, its last answer also applies: the usage of othe
 showed, and the time until which it refused the key.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvstore.recipes.allowance import Allowance, seconds_to_wait

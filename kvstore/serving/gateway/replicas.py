@@ -8,11 +8,10 @@ enough: if no single gateway overloads a replica, all gateways together do not e
 A replica that has failed is *ejected*: out of rotation for a while, unless no other one is left.
 """
 
-from __future__ import annotations
-
 import time
+from collections.abc import Callable, Collection
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.common.backoff import backoff_s
 from kvstore.common.log import get_logger
@@ -20,9 +19,6 @@ from kvstore.hash_ring import HashRing
 from kvstore.models.aio.trials import CANARY
 from kvstore.serving.gateway.conversations import BATCHED_CALLS_MAX, Conversation, Conversations
 from kvstore.serving.records import EXTERNAL, PREFIX, ReplicaRecord, read
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
 
 log = get_logger(__name__)
 

@@ -14,35 +14,30 @@ machine that has died closes no connection, so a silent replica also gets health
 cannot tell that a NAT or a firewall has dropped one connection, so TCP probes each connection too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket
 import time
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import aiohttp
 import msgspec
 
+from kvstore.serving.calls import Call
+from kvstore.serving.gateway.continuation import Continuation
+from kvstore.serving.gateway.replicas import KnownReplica
 from kvstore.serving.gateway.watchdog import Watchdog
 from kvstore.serving.headers import REVISION
 from kvstore.serving.records import EXTERNAL
 from kvstore.serving.transcript import DONE, Phase, Transcript
 from kvstore.system.sockets import enable_keepalive, set_ack_timeout
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from kvstore.serving.calls import Call
-    from kvstore.serving.gateway.continuation import Continuation
-    from kvstore.serving.gateway.replicas import KnownReplica
-
-    Send = Callable[[Mapping[str, str], bytes], Awaitable[object]]
-    """Sends events to the client, and the headers before the first ones."""
+type Send = Callable[[Mapping[str, str], bytes], Awaitable[object]]
+"""Sends events to the client, and the headers before the first ones."""
 
 _UNAVAILABLE_STATUSES: Final = (401, 429, 503, 504)
 """HTTP statuses which mean that a replica is unavailable, through no fault of the request.

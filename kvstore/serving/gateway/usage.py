@@ -4,8 +4,6 @@ Counting must not slow answers down, so a gateway sums in memory and writes to t
 second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """What one request has used, for the usage counters and the metrics."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

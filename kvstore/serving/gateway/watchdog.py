@@ -1,15 +1,11 @@
 """Interrupts a block when a periodic check fails. Cheaper than a timeout for each read."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from types import TracebackType
+from typing import Final
 
 from kvstore.common.tasks import start_guarded
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from types import TracebackType
 
 _INTERVAL_S: Final = 0.5
 

@@ -5,22 +5,16 @@ download removes it. A file beside the copies names it, so that a replica finds 
 even if its revision has been deleted from the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from kvstore.common.tasks import start_awaited
 from kvstore.errors import KVError
-from kvstore.models import HeldCopy
+from kvstore.models import AsyncRegistry, HeldCopy
 from kvstore.models.cache import Cache
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.models import AsyncRegistry
-    from kvstore.models.index import Index
+from kvstore.models.index import Index
 
 _LAST_SERVED_FILE: Final = ".last-served"
 

@@ -10,14 +10,16 @@ exits. The replica ends these requests, so that gateways ask another replica. Ot
 finish their answers after they have closed their port, so their requests stay open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
 
 from kvstore.common.log import get_logger
 from kvstore.common.tasks import shielded, start_awaited, start_restarting
@@ -32,12 +34,6 @@ from kvstore.serving.replica.engine_api import (
     EngineApi,
 )
 from kvstore.serving.replica.engine_process import EngineProcess, exposure
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
-    from pathlib import Path
-
-    import aiohttp
 
 log = get_logger(__name__)
 

@@ -1,18 +1,14 @@
 """The replica's own requests to an engine: its model names, probes and capability tests."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
 
 from kvstore.serving.calls import CHAT, check
 from kvstore.serving.transcript import Transcript
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 UNREACHABLE: Final = 0
 """Stands in for the HTTP status if no response arrived."""

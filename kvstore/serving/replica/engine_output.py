@@ -11,8 +11,6 @@ The cause is the exception under the first heading. Earlier tracebacks may be ha
 ones are consequences. A worker's exception appears only in the log, which is on stdout by default.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, auto
 from typing import Final

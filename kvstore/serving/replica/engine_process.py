@@ -1,16 +1,15 @@
 """The process of an engine that a replica starts. Only that replica knows its port."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import socket
 import sys
 import threading
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
 import psutil
@@ -21,9 +20,6 @@ from kvstore.errors import BadRequest
 from kvstore.serving.engine_guard import kill
 from kvstore.serving.replica.engine_output import OutputSummary, failure_cause
 from kvstore.system.signals import KILL, OWN_GROUP, signal_group
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 HOST: Final = "127.0.0.1"
 

@@ -3,13 +3,11 @@
 Only the name of the model is replaced. The rest of a request, and all of an answer, pass as bytes.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -18,10 +16,8 @@ from aiohttp import web
 from kvstore.serving.calls import decode_fields
 from kvstore.serving.headers import REQUEST_HEADERS, REVISION
 from kvstore.serving.ports import BODY_BYTES_MAX
-
-if TYPE_CHECKING:
-    from kvstore.serving.replica.engine import Engine
-    from kvstore.serving.replica.replica import Replica
+from kvstore.serving.replica.engine import Engine
+from kvstore.serving.replica.replica import Replica
 
 _ANSWER_HEADERS: Final = ("Content-Type", "Retry-After")
 """The engine's response headers that are forwarded to the gateway."""

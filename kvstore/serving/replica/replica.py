@@ -5,8 +5,6 @@ engines, and announces the replica in the store. `states` makes the decisions, a
 invariants. Each state has one action here, which ends by reporting its outcome to the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

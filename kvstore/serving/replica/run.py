@@ -1,18 +1,14 @@
 """Assemble and run a replica: `kvstore models serve`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import kvstore
 from kvstore.common.log import get_logger
 from kvstore.serving.ports import Port, background, listening
 from kvstore.serving.program import http_client, name_of, until_signal
+from kvstore.serving.replica.engine import EngineSettings
 from kvstore.serving.replica.port import replica_app
 from kvstore.serving.replica.replica import Replica
-
-if TYPE_CHECKING:
-    from kvstore.serving.replica.engine import EngineSettings
 
 log = get_logger(__name__)
 

@@ -24,22 +24,15 @@ Invariants:
 A revision that fails and has never run anywhere is also *refused* (`kvstore.models.aio.trials`).
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.backoff import backoff_s
-from kvstore.models.aio.trials import CANARY
-from kvstore.serving.records import EXTERNAL
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore.models.aio.trials import Trial
-    from kvstore.models.index import Index
-    from kvstore.serving.records import ReplicaRecord
+from kvstore.models.aio.trials import CANARY, Trial
+from kvstore.models.index import Index
+from kvstore.serving.records import EXTERNAL, ReplicaRecord
 
 PAUSE_S: Final = 1.0
 """Initial backoff in seconds after a failure. It doubles with each further failure."""

@@ -1,15 +1,12 @@
 """The exceptions of a conversion, and their messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from kvstore.values.typed.classes import Field
+from kvstore.values.typed.classes import Field
 
 Reader = Callable[[Any], Any]
 """A function that converts a stored form to a typed value, or raises one of `MISFITS`."""

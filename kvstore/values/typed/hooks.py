@@ -8,10 +8,9 @@ Subclasses inherit the declaration. A nested record follows the rule of its own 
 complete before the hooks of the enclosing class see it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.values.typed.classes import (
     Field,
@@ -31,9 +30,6 @@ from kvstore.values.typed.classes import (
 from kvstore.values.typed.comparing import encoded, is_same, is_stored_as, pack, unpack
 from kvstore.values.typed.errors import MISFITS, UNSUPPORTED, UndeclaredChangeError, reason
 from kvstore.values.typed.projection import is_unchanged, projection
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 class HookRule:

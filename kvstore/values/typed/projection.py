@@ -6,8 +6,6 @@ first *projected*: each record gets the fields of its stored map, in the same or
 the annotation, because a new key in an ordinary dict is a change, and a new field is not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, get_args

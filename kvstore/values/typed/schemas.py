@@ -6,8 +6,6 @@ copy of the core schema gets one more validator around each class and each union
 not modified. The copy also converts NumPy arrays, of which Pydantic accepts only instances.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module

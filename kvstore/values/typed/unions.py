@@ -4,8 +4,6 @@ The member wins that would be stored in the same form. After a class has changed
 then a record is ruled out if it ignores a stored field that another member has.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import combinations, product
 from typing import Any, Final, NamedTuple, get_args

@@ -1,7 +1,5 @@
 """Tests whether a stored form has fields that the classes of an annotation lack."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import cache

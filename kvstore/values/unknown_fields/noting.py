@@ -1,10 +1,8 @@
 """Remembers, for later writes, which reads have met unknown fields."""
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.values.typed.classes import (
     bare,
@@ -17,12 +15,10 @@ from kvstore.values.typed.classes import (
     walk,
 )
 from kvstore.values.typed.comparing import generic_origin, pack
+from kvstore.values.typed.errors import Reader
 from kvstore.values.typed.reading import checked_reader
 from kvstore.values.unknown_fields.detecting import detector
 from kvstore.values.unknown_fields.nodes import Node, Nodes, nested_fields
-
-if TYPE_CHECKING:
-    from kvstore.values.typed.errors import Reader
 
 lacking: Final[dict[type, list[Any]]] = {}
 """For each outermost record class, the annotations whose reads have met unknown fields."""

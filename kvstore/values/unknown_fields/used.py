@@ -5,8 +5,6 @@ it looks it up by name, or goes through all keys and does not pass it on. Both a
 the real old value is read.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any, NoReturn, Self

@@ -1,7 +1,5 @@
 """Which rows and columns of each benchmark's table the manual shows."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

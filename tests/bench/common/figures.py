@@ -5,17 +5,13 @@ the CPU time per operation and the memory of each process. The kernel counts CPU
 ticks of 10 ms, so a phase of some seconds is accurate to about one percent.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 MIB: Final = 1024 * 1024
 CALLS_BEYOND_MIN: Final = 10

@@ -9,8 +9,6 @@ reality, everybody who calls during the pause.
 These functions know nothing about stores: they receive the call as an argument.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import shutil
@@ -21,13 +19,10 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import cache
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from tests.bench.common.figures import Timing, calls_needed, timing_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 Call = Callable[[], Awaitable[object]]
 CallContext = AbstractAsyncContextManager[Call]

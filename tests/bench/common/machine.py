@@ -5,8 +5,6 @@ therefore measured in the same run. To compare figures of two machines, compare 
 these times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os
@@ -15,8 +13,9 @@ import tempfile
 import time
 from dataclasses import dataclass
 from functools import cache
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import psutil
 import uvloop
@@ -24,9 +23,6 @@ import uvloop
 from kvstore.system.resources import python_build
 from scripts.build_version import build_version
 from tests.bench.common.figures import MIB, Timing, timing_of
-
-if TYPE_CHECKING:
-    from multiprocessing.connection import Connection
 
 APPEND: Final = bytes(100)
 APPENDS: Final = 100

@@ -1,10 +1,9 @@
 """Write a benchmark's full table to `build/`, and a short block of it into the manual."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -12,9 +11,6 @@ from scripts.reference.markdown import with_markdown
 from tests.bench.common.excerpts import EXCERPTS, Excerpt
 from tests.bench.common.machine import measured_with
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 BUILD: Final = ROOT / "build/benchmarks"
 

@@ -1,20 +1,16 @@
 """What every program that measures does around its work."""
 
-from __future__ import annotations
-
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 from kvstore.errors import KVError
 from tests.bench.common.loops import PhaseFailed
 from tests.support.local_clusters import exit_on_signals
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 dir_option: Final = click.option(
     "--dir",

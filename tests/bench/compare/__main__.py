@@ -7,15 +7,14 @@ the report names the command that installs it, and the other stores are compared
 The reports are written after each part. An error is noted in its report, and the run continues.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -26,7 +25,7 @@ from tests.bench.common.page import BUILD
 from tests.bench.common.runner import dir_option, measuring
 from tests.bench.compare import plots, results
 from tests.bench.compare.bulk import run_bulk
-from tests.bench.compare.cases import CASES, TABLES
+from tests.bench.compare.cases import CASES, TABLES, Case
 from tests.bench.compare.etcd import Etcd
 from tests.bench.compare.faults import measure_faults
 from tests.bench.compare.large import measure
@@ -41,14 +40,8 @@ from tests.bench.compare.report import page
 from tests.bench.compare.results import Comparison
 from tests.bench.compare.ringkv import RingKV
 from tests.bench.compare.rounds import Rounds, noting
-from tests.bench.compare.store import Missing
+from tests.bench.compare.store import BulkStore, Missing, Store
 from tests.bench.compare.summary import COMPARISON, FAULTS, reports_in, write_summary
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.bench.compare.cases import Case
-    from tests.bench.compare.store import BulkStore, Store
 
 STORES: Final[dict[str, Callable[[Path], Store]]] = {
     "ringkv": RingKV,

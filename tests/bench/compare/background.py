@@ -1,21 +1,16 @@
 """Wait for the background work of stores, measure it, or cause it."""
 
-from __future__ import annotations
-
 import os
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
 from tests.bench.common.figures import MIB, cpu_s
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from tests.bench.compare.store import Load, Phase, Store
+from tests.bench.compare.store import Load, Phase, Store
 
 IDLE_LOOK_S: Final = 0.05
 IDLE_CPUS_MAX: Final = 0.5

@@ -4,21 +4,15 @@ The keys have no tag, so ringkv must check in every slot that the flight has got
 All seats exist from the start, so that every round does the same work.
 """
 
-from __future__ import annotations
-
 import random
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvstore import AsyncClient, AsyncTransaction, Transaction
+from tests.bench.common.figures import Timing
 from tests.bench.common.loops import PhaseFailed, in_tasks, repeat
-from tests.bench.speed.phases import calling
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from kvstore import AsyncClient, AsyncTransaction, Transaction
-    from tests.bench.common.figures import Timing
-    from tests.bench.speed.phases import Target
+from tests.bench.speed.phases import Target, calling
 
 BOOKING_TASKS: Final = 32
 SEATS_PER_FLIGHT: Final = 5

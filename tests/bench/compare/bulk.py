@@ -4,12 +4,11 @@ Each store does this once, alone, from an empty directory and with its own impor
 has a different value, because equal values would compress well and flatter the figures.
 """
 
-from __future__ import annotations
-
 import random
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
@@ -17,13 +16,8 @@ from tests.bench.common.figures import MIB, Timing
 from tests.bench.compare.cases import CASES, SEED, make_load
 from tests.bench.compare.imports import values
 from tests.bench.compare.processes import stopping
-from tests.bench.compare.store import BULK_PREFIX, Load
+from tests.bench.compare.store import BULK_PREFIX, BulkStore, Load
 from tests.support.local_clusters import NODES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.bench.compare.store import BulkStore
 
 READ_KEYS_MAX: Final = 1_000_000
 FEW_KEYS: Final = 100_000

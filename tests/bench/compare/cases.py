@@ -4,21 +4,17 @@ The main cases have values of 100 bytes, and all keys are equally popular. The o
 one of the two, and those of YCSB both. Every store gets the same keys and values, from one seed.
 """
 
-from __future__ import annotations
-
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.loops import TASKS, PhaseFailed
 from tests.bench.compare.bookings import BOOKING_TASKS, SEATS
 from tests.bench.compare.store import Load
 from tests.bench.compare.transfers import ACCOUNTS, TRANSFER_TASKS
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 SEED: Final = 7
 ZIPF_EXPONENT: Final = 0.99

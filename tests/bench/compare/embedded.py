@@ -6,19 +6,18 @@ process, so it includes the store's threads, plus that of a shared store's owner
 `embedded_readers` makes the second table of the output.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import psutil
@@ -29,10 +28,7 @@ from tests.bench.compare import embedded_stores
 from tests.bench.compare.embedded_readers import readers_table
 from tests.bench.compare.embedded_stores import ONE_SLOT, SHARED, STORES
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    Measure = Callable[[], float]
+type Measure = Callable[[], float]
 
 VALUE: Final = {"name": "x" * 60, "n": 12_345}
 KEYS: Final = [f"k{number * 7_919 % 2_000:05}" for number in range(2_000)]

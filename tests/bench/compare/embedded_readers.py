@@ -5,20 +5,16 @@ measures elapsed time. The readers' keys have one tag, so that their pages are r
 threads with any number of slots.
 """
 
-from __future__ import annotations
-
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import kvstore
 from kvstore.recipes import Queue
 from tests.bench.common.page import table
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 READERS: Final = 6
 KEYS: Final = [f"{{t}}{number:04}" for number in range(2_000)]

@@ -5,16 +5,12 @@ operating system. Each call encodes its values: diskcache with pickle, the other
 Each store is imported when it is opened, so that a script pays only for its own.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    Body = Callable[[Callable[[str], Any], Callable[[str, Any], object]], None]
-    """The body of a transaction, which is called with the transaction's get and put."""
+type Body = Callable[[Callable[[str], Any], Callable[[str, Any], object]], None]
+"""The body of a transaction, which is called with the transaction's get and put."""
 
 
 class Embedded:

@@ -6,15 +6,13 @@ asyncio channel: no Python client of etcd has less overhead. Only wrk uses etcd'
 beside ringkv's HTTP API. Requests go to the leader, because any other member would forward them.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess
 from base64 import b64encode
 from contextlib import asynccontextmanager
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
 from kvstore.cluster.operations import above_prefix
@@ -41,13 +39,12 @@ try:
 except ImportError:
     grpc = rpc = None
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sized
-    from pathlib import Path
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sized
+from pathlib import Path
 
-    from tests.bench.common.figures import Timing
-    from tests.bench.common.loops import Call, CallContext
-    from tests.bench.compare.store import Load
+from tests.bench.common.figures import Timing
+from tests.bench.common.loops import Call, CallContext
+from tests.bench.compare.store import Load
 
 MEMBERS: Final = 3
 READY_TIMEOUT_S: Final = 60.0

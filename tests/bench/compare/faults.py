@@ -6,19 +6,20 @@ have, and each error is one that the program would have to catch. In the end, ev
 is read.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from tests.bench.common.loops import PhaseFailed
+from tests.bench.common.machine import Machine
 from tests.bench.common.page import table
 from tests.bench.compare.etcd import Etcd
 from tests.bench.compare.mongodb import MongoDB
@@ -27,17 +28,10 @@ from tests.bench.compare.ratios import OURS_ONE_SLOT, spread
 from tests.bench.compare.redis_cluster import RedisCluster
 from tests.bench.compare.ringkv import RingKV
 from tests.bench.compare.rounds import noting
-from tests.bench.compare.store import Missing
+from tests.bench.compare.store import Caller, FaultStore, Missing
 from tests.bench.compare.summary import FAST_FAILOVER
 from tests.bench.faults import slow_disk
 from tests.bench.faults.pauses import Call, observe
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
-
-    from tests.bench.common.machine import Machine
-    from tests.bench.compare.store import Caller, FaultStore
 
 STORES: Final[dict[str, Callable[[Path], FaultStore]]] = {
     "ringkv": RingKV,

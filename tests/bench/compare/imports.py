@@ -1,21 +1,16 @@
 """The values of a bulk import, and their import with `kvstore load`."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
 
 import msgpack
 
 from tests.bench.common.figures import MIB
 from tests.bench.common.loops import PhaseFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
-
 
 VALUE_BYTES: Final = 100
 TIMEOUT_S: Final = 60.0

@@ -9,8 +9,6 @@ Memory is the most that a process had at any time. Afterwards a node of ringkv i
 middle of an upload, and again in the middle of a download.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal
@@ -18,11 +16,14 @@ import socket
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import kvstore
+from kvstore.client.large_values.files import ValueReader, ValueWriter
 from tests.bench.compare.large_client import (
     MIB,
     PIECE_MIB,
@@ -36,12 +37,6 @@ from tests.bench.compare.redis_cluster import RedisCluster
 from tests.bench.compare.ringkv import RingKV
 from tests.bench.compare.store import Missing
 from tests.bench.compare.uploads import write_copies
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.client.large_values.files import ValueReader, ValueWriter
 
 HOST: Final = "127.0.0.1"
 KILLED_MIB_MAX: Final = 512

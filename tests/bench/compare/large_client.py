@@ -3,19 +3,15 @@
 It runs in a process of its own, so that its memory is that of a program which only does this.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import kvstore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 MIB: Final = 1_048_576
 PIECE_MIB: Final = 8

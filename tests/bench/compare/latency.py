@@ -4,25 +4,20 @@ The machine has pauses of its own, which are as long as the stores' slowest call
 all stores are interleaved in random order, and each store meets its share of these pauses.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.figures import calls_needed, percentile
 from tests.bench.compare.background import wait_until_idle
 from tests.bench.compare.cases import CASES, SEED, make_load
 from tests.bench.compare.processes import stopping
 from tests.bench.compare.rounds import WAITING_S_MAX, noting
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from tests.bench.compare.store import Load, Phase, Store
+from tests.bench.compare.store import Load, Phase, Store
 
 OPERATIONS: Final = ("get", "put")
 PERCENTS: Final = (50, 99, 99.9)

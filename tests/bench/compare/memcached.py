@@ -1,12 +1,10 @@
 """One memcached process: how fast a cache without durability or replicas reads on this machine."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
 from tests.bench.common.loops import repeat
@@ -19,11 +17,10 @@ try:
 except ImportError:  # reported as `Missing`
     pymemcache = None
 
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
-    from tests.bench.common.figures import Timing
-    from tests.bench.compare.store import Load
+from tests.bench.common.figures import Timing
+from tests.bench.compare.store import Load
 
 MEMORY_MIB: Final = 1_024
 READY_TIMEOUT_S: Final = 20.0

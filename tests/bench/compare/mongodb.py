@@ -6,21 +6,15 @@ guarantee. "majority" reads are much faster, but a replaced primary can return o
 measured. A sharded cluster is not: its eleven processes would need a larger machine.
 """
 
-from __future__ import annotations
-
 import subprocess
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
 from tests.bench.compare.mongodb_phases import DURABLE, Clients, pymongo, replace_value
 from tests.bench.compare.processes import Processes
-from tests.bench.compare.store import CALL_TIMEOUT_S, executable, library_missing
+from tests.bench.compare.store import CALL_TIMEOUT_S, Entrant, Load, executable, library_missing
 from tests.support.local_clusters import free_ports
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.bench.compare.store import Entrant, Load
 
 MEMBERS: Final = 3
 SET_NAME: Final = "bench"

@@ -11,14 +11,12 @@ Transactions have snapshot isolation. That is enough for a transfer, which write
 A booking also writes a document for its flight, so that two bookings of one flight conflict.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cluster.operations import above_prefix
 from tests.bench.common.loops import TASKS, run_async
@@ -37,10 +35,9 @@ try:
 except ImportError:  # reported as `Missing`
     pymongo = None
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping
 
-    from tests.bench.compare.store import Load, Phase
+from tests.bench.compare.store import Load, Phase
 
 BATCH_KEYS: Final = 100
 DURABLE: Final = {"w": "majority", "journal": True}

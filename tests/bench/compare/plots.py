@@ -1,17 +1,12 @@
 """Draw the rates and latencies of each case as SVG files."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
-
+from tests.bench.compare.cases import Case
 from tests.bench.compare.ratios import OURS, OURS_ONE_SLOT, latencies_ms, spread
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from tests.bench.compare.cases import Case
-    from tests.bench.compare.rounds import Sample
+from tests.bench.compare.rounds import Sample
 
 COLOURS: Final = {
     OURS: "#0b6e99",

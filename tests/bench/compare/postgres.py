@@ -6,15 +6,13 @@ takes a program such as Patroni. And the primary answers reads without confirmin
 the primary.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil
 import stat
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
@@ -22,11 +20,8 @@ from kvstore.cli.local.local_cluster import HOST
 from tests.bench.common.loops import TASKS, PhaseFailed, run_async
 from tests.bench.compare.postgres_phases import Pool, Tables, asyncpg
 from tests.bench.compare.processes import Processes, as_user
-from tests.bench.compare.store import Entrant, executable, library_missing
+from tests.bench.compare.store import Entrant, Load, executable, library_missing
 from tests.support.local_clusters import free_ports
-
-if TYPE_CHECKING:
-    from tests.bench.compare.store import Load
 
 STANDBYS: Final = ("standby1", "standby2")
 SERVERS: Final = ("primary", *STANDBYS)

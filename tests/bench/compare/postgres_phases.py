@@ -4,13 +4,11 @@ asyncpg prepares each statement once for each connection. It has no blocking int
 caller is one task.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext, suppress
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cluster.operations import above_prefix
 from tests.bench.common.loops import TASKS, repeat_async
@@ -27,12 +25,11 @@ try:
 except ImportError:  # reported as `Missing`
     asyncpg = None
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
-    from tests.bench.common.figures import Timing
-    from tests.bench.compare.store import Load, Phase
-    from tests.bench.compare.tasks import LoadCall
+from tests.bench.common.figures import Timing
+from tests.bench.compare.store import Load, Phase
+from tests.bench.compare.tasks import LoadCall
 
 BATCH_KEYS: Final = 100
 

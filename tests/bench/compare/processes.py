@@ -1,23 +1,18 @@
 """Start, watch and stop the server processes of other stores."""
 
-from __future__ import annotations
-
 import pwd
 import signal
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tests.bench.common.loops import PhaseFailed
+from tests.bench.compare.store import Store
 from tests.support.local_clusters import stop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.bench.compare.store import Store
 
 STOP_TIMEOUT_S: Final = 20.0
 POLL_S: Final = 0.05

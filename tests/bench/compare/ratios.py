@@ -5,20 +5,14 @@ divided by its own. The report has the median of these ratios, and its 95 % conf
 If that includes 1, the rounds do not show which store is faster, and the stores are *level*.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import comb
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from tests.bench.common.figures import calls_needed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from tests.bench.common.figures import Timing
-    from tests.bench.compare.rounds import Sample
+from tests.bench.common.figures import Timing, calls_needed
+from tests.bench.compare.rounds import Sample
 
 OURS: Final = "ringkv"
 OURS_ONE_SLOT: Final = "ringkv-one-slot"

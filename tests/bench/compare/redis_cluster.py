@@ -12,13 +12,11 @@ redis-py sets up the cluster, and is the client for faults, full scans and large
 `redis_phases` has the clients of the other measurements.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess
 from importlib import import_module, metadata
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
 from tests.bench.common.loops import PhaseFailed
@@ -33,11 +31,10 @@ try:
 except ImportError:  # reported as `Missing`
     redis = None
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
+from collections.abc import Iterable
+from pathlib import Path
 
-    from tests.bench.compare.store import Entrant, Load
+from tests.bench.compare.store import Entrant, Load
 
 PACKAGE: Final = "redis-server"
 MASTERS: Final = 3

@@ -5,15 +5,11 @@ The specification of Redis Cluster defines a key's slot as CRC16 (XMODEM) modulo
 `binascii.crc_hqx` computes.
 """
 
-from __future__ import annotations
-
 from binascii import crc_hqx
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
+from pathlib import Path
+from typing import Final
 
 SLOTS: Final = 16_384
 

@@ -6,12 +6,10 @@ each server, and redis-py's pool is faster than a client for each task. A write 
 sent in one pipeline, which needs one round trip.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
 from tests.bench.common.loops import TASKS, PhaseFailed, repeat, run_async
@@ -27,11 +25,10 @@ try:
 except ImportError:  # reported as `Missing`
     glide = glide_sync = redis_asyncio = None
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence
 
-    from tests.bench.common.figures import Timing
-    from tests.bench.compare.store import Load, Phase
+from tests.bench.common.figures import Timing
+from tests.bench.compare.store import Load, Phase
 
 BATCH_KEYS: Final = 100
 WAIT_MS: Final = 5_000

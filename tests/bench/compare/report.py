@@ -1,25 +1,18 @@
 """Format the page of a comparison: the conditions, the promises of each store, and the figures."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from statistics import mean
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.page import table
-from tests.bench.compare.cases import TABLES
-from tests.bench.compare.latency import PERCENTS
+from tests.bench.compare.bulk import BulkRow
+from tests.bench.compare.cases import TABLES, Case
+from tests.bench.compare.latency import PERCENTS, LatencyRow
 from tests.bench.compare.ratios import OURS, OURS_ONE_SLOT, latencies_ms, ratio, ratio_text, spread
+from tests.bench.compare.results import Comparison
+from tests.bench.compare.rounds import Sample
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from tests.bench.compare.bulk import BulkRow
-    from tests.bench.compare.cases import Case
-    from tests.bench.compare.latency import LatencyRow
-    from tests.bench.compare.results import Comparison
-    from tests.bench.compare.rounds import Sample
-
-    ByCase = dict[Case, dict[str, list[Sample]]]
+type ByCase = dict[Case, dict[str, list[Sample]]]
 
 INTRODUCTION: Final = """\
 # Compared with PostgreSQL, MongoDB, Redis Cluster, etcd and memcached

@@ -1,9 +1,8 @@
 """The results of a comparison, which are saved after each part."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 import msgspec
@@ -12,9 +11,6 @@ from tests.bench.common.machine import Machine, measured_with
 from tests.bench.compare.bulk import BulkRow
 from tests.bench.compare.latency import LatencyRow
 from tests.bench.compare.rounds import Sample
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 RESULTS: Final = "results.json"
 

@@ -1,15 +1,16 @@
 """A ringkv cluster of three nodes, with the phases of `tests.bench.speed.phases`."""
 
-from __future__ import annotations
-
 import signal
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
+from kvstore.client import Client
+from tests.bench.common.figures import Timing
 from tests.bench.common.loops import TASKS, at_half_of_peak
 from tests.bench.common.machine import release
 from tests.bench.compare import bookings, transfers, ycsb
@@ -17,7 +18,7 @@ from tests.bench.compare.cases import CASES, INDEX_CASES, ONE_SLOT_CASES, SORTED
 from tests.bench.compare.imports import run_load, write_import
 from tests.bench.compare.ratios import OURS, OURS_ONE_SLOT
 from tests.bench.compare.sorted_pages import pages_phase
-from tests.bench.compare.store import BULK_PREFIX, Entrant
+from tests.bench.compare.store import BULK_PREFIX, Entrant, Load, Phase
 from tests.bench.speed.indexing import NO_INDEX, make_index_ready
 from tests.bench.speed.phases import (
     PHASES,
@@ -30,14 +31,6 @@ from tests.bench.speed.phases import (
 )
 from tests.support.local_clusters import CLIENT_TIMEOUT_S, new_cluster
 from tests.support.secure_cluster import start
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
-    from pathlib import Path
-
-    from kvstore.client import Client
-    from tests.bench.common.figures import Timing
-    from tests.bench.compare.store import Load, Phase
 
 
 class RingKV:

@@ -7,27 +7,21 @@ The servers of the other stores keep running meanwhile, because freezing them wo
 Each phase waits for their background work, and records the CPU time that they still use.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import time
 from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.figures import Meter
 from tests.bench.compare.background import cause_compaction, servers_cpu_s, wait_until_idle
-from tests.bench.compare.cases import CASES, SEED, loads_of_round, loads_to_fill, make_load
+from tests.bench.compare.cases import CASES, SEED, Case, loads_of_round, loads_to_fill, make_load
+from tests.bench.compare.store import Entrant, Store
 from tests.bench.compare.transfers import check_balances
 from tests.support.local_clusters import stop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from tests.bench.compare.cases import Case
-    from tests.bench.compare.store import Entrant, Store
 
 WARM_UP_SHARE: Final = 0.2
 WAITING_S_MAX: Final = 45.0

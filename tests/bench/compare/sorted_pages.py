@@ -4,21 +4,14 @@ A store may answer a page faster if it has read the page before. So a phase firs
 its load once, and then repeats random ones until its time is over, unless the load forbids that.
 """
 
-from __future__ import annotations
-
 import random
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterator, Sized
 
-from tests.bench.common.figures import timing_of
+from tests.bench.common.figures import Timing, timing_of
 from tests.bench.common.loops import HANG_S, run_async
 from tests.bench.compare.cases import PAGE_KEYS, prefix_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sized
-
-    from tests.bench.common.figures import Timing
-    from tests.bench.compare.store import Load, Phase
+from tests.bench.compare.store import Load, Phase
 
 
 def pages_phase(read: Callable[[str, str, int], Sized]) -> Phase:

@@ -6,8 +6,6 @@ phase for each operation that it supports. Several entrants can share the proces
 because stores that promise less are faster.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -4,19 +4,15 @@ The manual's figures are copied from the full reports, and the README's from the
 cannot disagree. `python -m tests.bench.compare.summary` writes them again without measuring.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from textwrap import fill
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.page import BUILD, block_of, publish, table, tables_in, write_markdown
 from tests.bench.compare.cases import SORTED_PAGE
 from tests.bench.compare.ratios import LEVEL, OURS, OURS_ONE_SLOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 COMPARISON: Final = "comparison.md"
 FAULTS: Final = "faults.md"

@@ -1,19 +1,13 @@
 """Make phases from calls, for stores whose connections stay open between phases."""
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
 
 from tests.bench.common.loops import TASKS, at_half_of_peak, in_tasks, repeat
+from tests.bench.compare.store import Load, Phase
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.bench.compare.store import Load, Phase
-
-    LoadCall = Callable[[Load], Awaitable[object]]
+type LoadCall = Callable[[Load], Awaitable[object]]
 
 
 def blocking_phase(call: Callable[[Load], object], keys_per_call: int = 1) -> Phase:

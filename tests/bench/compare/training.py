@@ -4,18 +4,18 @@ The alternative writes and syncs three copies, as three nodes do, but has no net
 failover. CPU time includes the client, and the nodes until their compactions have ended.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import time
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -26,10 +26,6 @@ from tests.bench.common.runner import dir_option, measuring
 from tests.bench.compare.large_client import PIECE_MIB, TIMEOUT_S, pieces
 from tests.bench.compare.uploads import COPIES, write_copies
 from tests.support.local_clusters import new_cluster, running
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
 
 DIMENSIONS: Final = 384
 LOAD_BATCH: Final = 2_000

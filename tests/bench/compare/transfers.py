@@ -4,21 +4,15 @@ Each customer has two accounts with the same tag. So the cases within a tag and 
 same keys.
 """
 
-from __future__ import annotations
-
 import random
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from kvstore import AsyncClient, AsyncTransaction, Transaction
+from tests.bench.common.figures import Timing
 from tests.bench.common.loops import PhaseFailed, in_tasks, repeat
-from tests.bench.speed.phases import calling
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from kvstore import AsyncClient, AsyncTransaction, Transaction
-    from tests.bench.common.figures import Timing
-    from tests.bench.speed.phases import Target
+from tests.bench.speed.phases import Target, calling
 
 TRANSFER_TASKS: Final = 32
 CUSTOMERS: Final = 5_000

@@ -5,17 +5,17 @@ changes from minute to minute. So each round writes these copies and then upload
 way, and the table has the medians of the ratios.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections import defaultdict
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
 from functools import partial
 from importlib.util import find_spec
 from multiprocessing import get_context
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -26,11 +26,6 @@ from tests.bench.common.page import page_option, publish, table
 from tests.bench.common.runner import dir_option, measuring
 from tests.bench.compare.large_client import MIB, PIECE_MIB, TIMEOUT_S, pieces, seconds
 from tests.support.local_clusters import new_cluster, running
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from concurrent.futures import Future
-    from pathlib import Path
 
 COPIES: Final = 3
 SMALL_PAUSE_S: Final = 0.002

@@ -7,26 +7,19 @@ A workload is a generator that yields the result of each call. With an asyncio c
 are awaitables, so the same generator serves both kinds of client.
 """
 
-from __future__ import annotations
-
 import random
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from tests.bench.common.loops import PhaseFailed, in_tasks, repeat
+from tests.bench.common.figures import Timing
+from tests.bench.common.loops import Call, PhaseFailed, in_tasks, repeat
 from tests.bench.compare.cases import YCSB_TASKS, prefix_of, zipf_weights
+from tests.bench.compare.store import Load, Phase
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator
-    from contextlib import AbstractAsyncContextManager
-
-    from tests.bench.common.figures import Timing
-    from tests.bench.common.loops import Call
-    from tests.bench.compare.store import Load, Phase
-
-    Steps = Generator[tuple[str, Any]]
+type Steps = Generator[tuple[str, Any]]
 
 MIXES: Final = {
     "A": {"read": 50, "update": 50},

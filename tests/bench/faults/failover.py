@@ -5,16 +5,17 @@ to all slots all the time. Each fault hits each node in turn. `docs/benchmarks/f
 the tables. The nodes are stopped whatever happens.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 from rich.console import Console
 
+from kvstore.cli.local.local_cluster import LocalCluster
 from tests.bench.common.page import page_option, publish
 from tests.bench.common.page import table as markdown_table
 from tests.bench.common.runner import dir_option, measuring
@@ -24,12 +25,6 @@ from tests.bench.faults.recovery import Return, fill, keys_of_few_slots, missed,
 from tests.bench.faults.scenarios import Rows, freeze, kill, rolling_restart, table, wait_back
 from tests.support import secure_cluster
 from tests.support.local_clusters import NODES, new_cluster, stop
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 PARTS: Final = ("faults", "recovery", "large-slot")
 MIB: Final = 1_048_576

@@ -5,28 +5,23 @@ random, because nodes compress what they send. The third node is stopped until i
 than the key log holds. Then it returns, while a client writes to the slot.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from random import randbytes
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from kvstore.errors import KVError, Unavailable
 from tests.bench.faults.relay import RelayedNode
 from tests.support.local_clusters import running
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 MB: Final = 1_000_000
 MIB: Final = 1_048_576

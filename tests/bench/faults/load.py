@@ -6,27 +6,22 @@ is the number of its round. In the end, every acknowledged write is read back.
 `tests.bench.faults.pauses` says what the callers noticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 import kvstore
+from kvstore.client import AsyncClient
 from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import PartialFailure
 from tests.bench.faults.pauses import Call, Observation, observe
 from tests.bench.faults.read_back import wrong_keys
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.client import AsyncClient
 
 TASKS: Final = 8
 THREADS: Final = 2

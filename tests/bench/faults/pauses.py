@@ -9,14 +9,10 @@ There are three figures, because each of them can hide something:
   until the load reaches the slot again, so compare it with the same figure of a quiet time.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from tests.bench.common.figures import percentile
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 
 class Call(NamedTuple):

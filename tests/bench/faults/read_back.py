@@ -4,14 +4,10 @@ A load must not take the expected values from the store's answers. It must not o
 either, because the later write would hide the loss of the earlier one. Increments hide nothing.
 """
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from kvstore import Client
+from kvstore import Client
 
 READ_KEYS: Final = 200
 """Keys in one call; few enough for emulated nodes."""

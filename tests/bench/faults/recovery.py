@@ -5,27 +5,22 @@ start of the returning node until nothing more is sent. They include the content
 about it. They are compared with the keys and records that the node has missed.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import time
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import count
 from random import randbytes
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from kvstore.cluster.records import VERSION_BYTES
 from kvstore.errors import KVError
 from tests.bench.faults.scenarios import BACK_TIMEOUT_S, restart, wait_back
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 BATCH_KEYS: Final = 2_000
 VALUE_BYTES: Final = 98

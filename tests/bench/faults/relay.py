@@ -1,17 +1,13 @@
 """A node behind a TCP relay, which counts the bytes that peers send and can break their links."""
 
-from __future__ import annotations
-
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cli.local.local_cluster import LocalNode
 from tests.support.local_clusters import free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 PIECE_BYTES: Final = 131_072
 

@@ -5,24 +5,26 @@ all slots are back on their nodes. `docs/benchmarks/faults.md` has the table. At
 acknowledged write must be there, and no call may have failed unless that page announces it.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import ssl
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
+from kvstore.cli.local.local_cluster import LocalNode
 from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.errors import OutcomeUnknown, Unavailable
 from tests.bench.common.page import page_option, publish, table
 from tests.bench.common.runner import measuring
-from tests.bench.faults.load import Load
+from tests.bench.faults.load import FailedCall, Load
+from tests.bench.faults.pauses import Observation
 from tests.bench.faults.scenarios import (
     AFTER_S,
     POLL_S,
@@ -35,14 +37,6 @@ from tests.bench.faults.site import RESERVE_BYTES, Site
 from tests.support import network_namespaces, secure_cluster
 from tests.support.earlier_release import LAST_RELEASE, source_of
 from tests.support.local_clusters import READY_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalNode
-    from tests.bench.faults.load import FailedCall
-    from tests.bench.faults.pauses import Observation
 
 REST_S: Final = 0.02
 """Ten writers with this rest leave the nodes time for their work, and still notice each pause."""

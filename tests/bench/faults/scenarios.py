@@ -5,25 +5,20 @@ and one for the return, which ends when all slots are back on their nodes. `Rows
 figures of several runs.
 """
 
-from __future__ import annotations
-
 import signal
 import statistics
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from kvstore.errors import Unavailable
 from tests.bench.common import page
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-    from tests.bench.faults.load import Load
-    from tests.bench.faults.pauses import Observation
+from tests.bench.faults.load import Load
+from tests.bench.faults.pauses import Observation
 
 WATCHED_S: Final = 3.0
 """How long the load is observed after a fault. All effects should be over by then."""

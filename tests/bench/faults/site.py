@@ -5,17 +5,18 @@ can run another release, or see a wrong clock. Only what is made here is changed
 file system in memory, and the clock that one process sees. It needs root.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Final, Self
+from pathlib import Path
+from typing import Final, Self
 
+from kvstore.cli.local.local_cluster import LocalNode
 from kvstore.errors import SetupError, Unavailable
 from tests.bench.faults.scenarios import BACK_TIMEOUT_S, POLL_S, wait_back
 from tests.nemesis.altered_node import NOTHING, set_offset
@@ -23,12 +24,6 @@ from tests.support import secure_cluster
 from tests.support.earlier_release import running_from
 from tests.support.local_clusters import NODES, new_cluster, stop
 from tests.support.network_namespaces import Namespaces
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalNode
 
 PLACES: Final = NODES + 1
 DISK: Final = "1g"

@@ -4,16 +4,12 @@ Unlike a preloaded library, this also works for programs in Go, such as etcd. It
 right to trace these processes, and it slows their other system calls a little.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from typing import Final
 
 SLOW_SYNC_S: Final = 0.6
 

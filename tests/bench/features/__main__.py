@@ -1,8 +1,7 @@
 """`make bench NAME=features`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
@@ -12,9 +11,6 @@ from tests.bench.common.runner import dir_option, measuring
 from tests.bench.features.measuring import Result, measure
 from tests.bench.features.report import full_table, short_table
 from tests.bench.features.rows import SUBJECTS
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 GROWTH: Final = 100
 

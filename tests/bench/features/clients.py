@@ -1,22 +1,18 @@
 """Clients for HTTP, the command line and the Redis protocol, with the methods of `Client`."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import subprocess
 import sys
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from kvstore.cli.local.local_cluster import HOST
 from tests.bench.common.loops import PhaseFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 PAGE: Final = 1_000
 """Keys in one request: the most that HTTP allows."""

@@ -1,22 +1,16 @@
 """Run the selected rows of a subject."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.compare.processes import new_folder
 from tests.bench.features.stores import Interface, Stores
+from tests.bench.features.subject import Feature, Subject
 from tests.bench.features.trial import Cost, Trial
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.bench.features.subject import Feature, Subject
 
 
 @dataclass(frozen=True)

@@ -1,18 +1,14 @@
 """The alternatives that run inside a program, with the methods of `Client`."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
+from pathlib import Path
+from typing import Any, BinaryIO, Final, Self
 
 from msgspec.msgpack import decode, encode
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
 
 _IN_PREFIX: Final = "k >= ?1 and k < ?1 || char(0x10ffff)"
 

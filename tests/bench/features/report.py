@@ -1,14 +1,10 @@
 """The full table, and the short one of the manual."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.page import table
+from tests.bench.features.measuring import Result
 from tests.bench.features.stores import ALTERNATIVES, COMMAND, EMBEDDED, GATEWAY, PYTHON, REDIS
-
-if TYPE_CHECKING:
-    from tests.bench.features.measuring import Result
 
 PUBLISHED: Final = {
     "get {} bytes": 100,

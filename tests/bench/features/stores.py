@@ -4,8 +4,6 @@ Every store syncs each write before it answers. Our cluster has three copies; th
 all the alternatives have one.
 """
 
-from __future__ import annotations
-
 import shutil
 import socket
 import sys
@@ -13,21 +11,17 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import kvstore
-from kvstore.cli.local.local_cluster import HOST
+from kvstore.cli.local.local_cluster import HOST, LocalCluster
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.compare.processes import Processes
 from tests.bench.features.clients import Command, Http, RedisCli, Resp
 from tests.bench.features.peers import Diskcache, Files, Sqlite
 from tests.support.local_clusters import READY_TIMEOUT_S, free_ports, new_cluster, running, stop
 from tests.support.processes import pid_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 TIMEOUT_S: Final = 120.0
 

@@ -5,15 +5,12 @@ result. The clients of all interfaces name their methods as ours does, so that o
 serves them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from tests.bench.features.stores import Interface
-    from tests.bench.features.trial import Trial
+from tests.bench.features.stores import Interface
+from tests.bench.features.trial import Trial
 
 Row = Callable[[Any, "Trial"], None]
 

@@ -1,26 +1,20 @@
 """One measurement: what a row may use, how its call is timed, and how its result is checked."""
 
-from __future__ import annotations
-
 import random
 import reprlib
 import resource
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psutil
 
 from tests.bench.common.loops import PhaseFailed
+from tests.bench.features.stores import Access
 from tests.support.processes import cpu_us
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.bench.features.stores import Access
-
 
 ROUNDS: Final = 5
 SLOW_US: Final = 1e6

@@ -1,8 +1,7 @@
 """The command of the growth benchmark."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
@@ -12,9 +11,6 @@ from tests.bench.growth.real import measure_real, slowdown
 from tests.bench.growth.report import REAL, SIMULATED, draw, growth_table
 from tests.bench.growth.simulated import measure_simulated
 from tests.bench.growth.workloads import Plan
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 REAL_NODES_MAX: Final = 24
 

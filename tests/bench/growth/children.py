@@ -1,20 +1,15 @@
 """Measure in child processes: ``python -m MODULE PLAN`` prints its samples. Both are JSON."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.growth.workloads import Plan, Sample
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 
 def run_children(module: str, plans: Sequence[Plan], **variables: str) -> list[Sample]:

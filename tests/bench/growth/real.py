@@ -4,8 +4,6 @@ All clusters run at the same time, so the machine's noise affects them alike. Th
 slow clock too, so they run in a child process that has loaded the library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -14,17 +12,19 @@ import struct
 import subprocess
 import sys
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import cycle, islice
 from math import ceil
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import uvloop
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
 from kvstore.system.resources import raise_open_files
 from tests.bench.growth.children import run_children, serve_as_child
 from tests.bench.growth.workloads import (
@@ -34,6 +34,7 @@ from tests.bench.growth.workloads import (
     Load,
     Plan,
     Sample,
+    Workload,
     check_total,
     connect_to_all,
     starts_index,
@@ -42,12 +43,6 @@ from tests.bench.growth.workloads import (
 from tests.bench.speed.indexing import NO_INDEX, make_index_ready
 from tests.support.local_clusters import CLIENT_TIMEOUT_S, exit_on_signals, new_cluster, running
 from tests.support.processes import cpu_us, pid_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from kvstore.cli.local.local_cluster import LocalCluster
-    from tests.bench.growth.workloads import Workload
 
 CONTROL: Final = struct.Struct("qq")
 """`control` in `slow_motion.c`."""

@@ -1,20 +1,14 @@
 """Compare each cluster with the smallest one, round by round, in a table and a plot."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tests.bench.common.page import table
-from tests.bench.growth.workloads import WORKLOADS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from tests.bench.growth.workloads import Sample
+from tests.bench.growth.workloads import WORKLOADS, Sample
 
 REAL: Final = "real nodes in slow motion"
 SIMULATED: Final = "simulated nodes"

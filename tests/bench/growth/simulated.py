@@ -4,10 +4,10 @@ The simulator counts work instead of timing it, so a busy machine changes no res
 differ in the keys that the callers choose.
 """
 
-from __future__ import annotations
-
+import asyncio
+from collections.abc import Sequence
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec.structs import replace
@@ -20,6 +20,9 @@ from tests.bench.growth.workloads import (
     WITH_INDEX,
     WITHOUT_INDEX,
     Load,
+    Plan,
+    Sample,
+    Workload,
     check_total,
     connect_to_all,
     starts_index,
@@ -28,12 +31,6 @@ from tests.bench.growth.workloads import (
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.runtime.cpu import CpuMachine
 from tests.simulation.simulate import quiet
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Sequence
-
-    from tests.bench.growth.workloads import Plan, Sample, Workload
 
 DELAY_S: Final = 0.0001
 WAIT_S_MAX: Final = 60.0

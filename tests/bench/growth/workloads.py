@@ -4,30 +4,24 @@ A node batches the calls that arrive while it works. With a fixed number of call
 cluster would only show the loss of that batching. So each node brings its own callers.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from operator import sub
 from random import Random
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from kvstore import keys, recipes
+from kvstore import AsyncClient, AsyncTransaction, keys, recipes
 from kvstore.client.lowlevel import state_of
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.indexed import SLOTS_MIN
 from kvstore.recipes.tables.marks import KnownMarks
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.speed.phases import VALUE
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from kvstore import AsyncClient, AsyncTransaction
 
 SLOT_COUNT: Final = 256
 """The default of a cluster."""

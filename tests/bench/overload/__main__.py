@@ -5,8 +5,6 @@ cases of a part, and the releases, then alternate. The mixtures always run with 
 too, and the program fails if one of their cells is clearly worse than in that release.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

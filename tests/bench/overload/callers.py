@@ -3,19 +3,15 @@
 They also run with earlier releases, so they use only the public interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import kvstore
 from kvstore import recipes
-
-if TYPE_CHECKING:
-    from contextlib import AsyncExitStack
 
 VALUE: Final = b"x" * 100
 BULK_TIMEOUT_S: Final = 60

@@ -5,8 +5,6 @@ capacity. In an open loop, calls begin at a fixed rate. In a burst, they all beg
 mixture, light callers run beside such a load (`light_callers`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 

@@ -4,8 +4,6 @@ The process is stopped once it has used its quota for a period, and continued in
 Time above the quota is taken from the following periods, and unused time is lost.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ It prints a line when it has connected, waits for a line of input, makes its cal
 another line and then its `Record`. The case and the record are JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
@@ -13,18 +11,16 @@ import os
 import resource
 import sys
 import time
+from collections.abc import Coroutine
 from contextlib import AsyncExitStack
 from itertools import count
 from statistics import median
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from tests.bench.overload.callers import CONNECT, Caller, Outcome
 from tests.bench.overload.cases import Case, Figures, LightFigures
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
 
 GENERATORS: Final = 2
 """The processes that share a load. A single one falls behind at the highest rates."""

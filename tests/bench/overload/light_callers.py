@@ -5,8 +5,6 @@ small part of what the node can serve. As in a typical service, the asyncio call
 the lock share one client. The input and output are those of `generator`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack

@@ -4,17 +4,12 @@ Runs vary widely. So the check compares the median of this checkout with the wor
 release, and adds a margin.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from tests.bench.overload.cases import Run
 from tests.bench.overload.light_callers import CALLS_PER_S
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.bench.overload.cases import Run
 
 FAILED_PERCENT_MARGIN: Final = 5
 P99_FACTOR: Final = 2

@@ -1,10 +1,10 @@
 """Turn the runs of the overload benchmark into tables and a plot."""
 
-from __future__ import annotations
-
 import shutil
+from collections.abc import Iterable
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -12,10 +12,6 @@ from tests.bench.common.page import in_build, publish, table
 from tests.bench.compare.plots import COLOURS
 from tests.bench.overload.cases import CURVES, MIXTURES, PARTS, Case, Run
 from tests.bench.overload.light_callers import CALLS_PER_S
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 THIS: Final = "this one"
 LAG_S_MAX: Final = 0.5

@@ -1,14 +1,14 @@
 """Run a case once on new servers, and check that the run is valid."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import IO, TYPE_CHECKING, Final
+from pathlib import Path
+from typing import IO, Final
 
 import msgspec
 
@@ -22,10 +22,6 @@ from tests.bench.overload.cases import SYNC_S, Case, Run
 from tests.bench.overload.cpu_limit import CpuLimit
 from tests.bench.overload.generator import GENERATORS, Record, figures_of
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 GENERATOR_TIMEOUT_S: Final = 90
 CPU_TOLERANCE: Final = 1.25

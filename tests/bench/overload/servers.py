@@ -1,27 +1,21 @@
 """Start the servers of one run. They are killed at its end, which is faster than a clean stop."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
-from kvstore.cli.local.local_cluster import HOST
+from kvstore.cli.local.local_cluster import HOST, LocalNode
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.compare.etcd import blocking_channel, get_request, grpc, rpc
 from tests.bench.compare.processes import POLL_S, Processes
+from tests.bench.overload.cases import Case
 from tests.support.earlier_release import running_from
 from tests.support.local_clusters import READY_TIMEOUT_S, free_ports, new_cluster, running
 from tests.support.processes import pid_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalNode
-    from tests.bench.overload.cases import Case
 
 ETCD_ENVIRONMENT: Final = ("GOMAXPROCS=1", "GOGC=400")
 """Spend less of the CPU quota on spinning threads and on garbage collection."""

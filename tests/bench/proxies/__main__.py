@@ -1,7 +1,5 @@
 """Overload three nodes with TLS through each load balancer of `deploy/`. Linux only."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 from concurrent.futures import ProcessPoolExecutor, wait

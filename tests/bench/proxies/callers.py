@@ -3,21 +3,17 @@
 A request needs no task and no timer. The callers share a pool of keep-alive connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time
 from collections import Counter
+from collections.abc import Callable
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 import uvloop
 
 from kvstore.cli.local.local_cluster import HOST
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 CONNECTIONS: Final = 3_500
 """The size of the pool, which is far above the proxies' limits."""

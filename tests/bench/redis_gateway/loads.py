@@ -1,7 +1,5 @@
 """What one client does in ``make bench NAME=redis``, one command after the other."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -10,23 +10,19 @@ Redis's own suite runs as well if the source of Redis 7.0.15 is unpacked in
 only that, and ``ARGS='type/list scan'`` only some parts of it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from redis import Redis
 from redis.exceptions import RedisError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 ROOT: Final = Path("var/redis-suites").absolute()
 PYTHON: Final = ROOT / "venv/bin/python"

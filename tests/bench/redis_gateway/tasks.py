@@ -14,18 +14,17 @@ kvstore  three nodes and a gateway
 The CPU time is that of the servers. This needs Linux and `redis-server`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import click
 import psutil
@@ -44,12 +43,8 @@ from tests.bench.redis_gateway.suites import (
     wait_until_ready,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-
-    Case = Callable[[str, int], AbstractContextManager[Callable[[], float]]]
-    """Prepares a number of jobs for a server. The function runs them, and returns their rate."""
+type Case = Callable[[str, int], AbstractContextManager[Callable[[], float]]]
+"""Prepares a number of jobs for a server. The function runs them, and returns their rate."""
 
 LOADS: Final[dict[str, Callable[[Redis, int], None]]] = {
     "`SET`": sets,

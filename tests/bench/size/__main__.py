@@ -3,13 +3,12 @@
 Each result is kept in a file, so that parts and sizes can be measured in separate runs.
 """
 
-from __future__ import annotations
-
 import json
 import os
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -20,9 +19,6 @@ from tests.bench.size.calls import Figures, rounded
 from tests.bench.size.cold_disk import measure_cold
 from tests.bench.size.growth import measure_embedded, measure_node
 from tests.bench.size.large import measure_large
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 SIZES: Final = (100_000, 1_000_000, 10_000_000)
 LARGE_SIZES: Final = (1_000_000, 100_000_000)

@@ -1,11 +1,10 @@
 """Measure what small changes cost in a large store: `make bench NAME=ageing`. Linux only."""
 
-from __future__ import annotations
-
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -14,9 +13,6 @@ from kvstore import recipes
 from tests.bench.common.page import publish, table
 from tests.bench.common.runner import measuring
 from tests.support.processes import wait_for_compactions
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MB: Final = 1_000_000
 PERIODS: Final = 16

@@ -1,26 +1,21 @@
 """The keys and calls that all parts measure, without an ordered index and with one."""
 
-from __future__ import annotations
-
 import logging
 import random
 import time
+from collections.abc import Callable
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import psutil
 
+import kvstore
 from kvstore.node import indexer
 from tests.bench.common.figures import MIB, percentile
 from tests.bench.compare.embedded_stores import Embedded
 from tests.support.processes import wait_for_compactions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import kvstore
 
 Figures = dict[str, float]
 """Results by the labels of their rows."""

@@ -1,28 +1,23 @@
 """Measure a node whose data exceeds its memory, on the model of a disk in `slow_disk.c`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random
 import struct
 import subprocess
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
 from tests.bench.common.page import table
 from tests.bench.size.calls import PAGE_KEYS, key_of, rounded
 from tests.bench.size.growth import TIMEOUT_S
 from tests.support.local_clusters import new_cluster, running
 from tests.support.processes import pid_of, wait_for_compactions
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 KEYS: Final = 250_000
 VALUE_BYTES: Final = 1_000

@@ -1,20 +1,21 @@
 """Measure one store with a given number of keys."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final
 
 import psutil
 
 import kvstore
-from kvstore.cli.local.local_cluster import program
+from kvstore.cli.local.local_cluster import LocalNode, program
 from tests.bench.common.figures import MIB, cpu_s
 from tests.bench.compare.embedded_stores import Embedded, Ringkv, Sqlite
 from tests.bench.size.calls import (
@@ -30,13 +31,6 @@ from tests.bench.size.calls import (
 )
 from tests.support.local_clusters import READY_TIMEOUT_S, new_cluster, running
 from tests.support.processes import pid_of, wait_for_compactions
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from multiprocessing.connection import Connection
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalNode
 
 TIMEOUT_S: Final = 300
 COMMAND_ATTEMPTS: Final = 20

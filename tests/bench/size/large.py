@@ -1,15 +1,16 @@
 """Measure one very large embedded store, whose calls have the default timeout."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -28,11 +29,6 @@ from tests.bench.size.calls import (
     memory_of,
 )
 from tests.support.processes import wait_for_compactions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from multiprocessing.connection import Connection
-    from pathlib import Path
 
 PUT_INTERVAL_S: Final = 0.1
 PROGRESS_KEYS: Final = 5_000_000

@@ -8,10 +8,9 @@ Values have 100 bytes, and an operation is one key. Each phase runs for a moment
 measured. The nodes are stopped whatever happens.
 """
 
-from __future__ import annotations
-
 import shutil
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 from rich.console import Console
@@ -24,9 +23,6 @@ from tests.bench.common.runner import dir_option, measuring
 from tests.bench.speed.loaded_cluster import loaded_cluster
 from tests.bench.speed.phases import NEEDS_WRK, PHASES
 from tests.support.local_clusters import NODES
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 WARM_UP_SHARE: Final = 0.2
 KEYS_MIN: Final = 1_000

@@ -5,8 +5,6 @@ prompt of 2 KB and an answer of one chunk. A chunk is one of the others in a lon
 is the median of all rounds, less what the process uses when idle. It needs Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

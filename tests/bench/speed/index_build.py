@@ -4,19 +4,20 @@ The same gets are measured before and after the build, in turns with those of et
 measured during the build, which would take its CPU time too and so flatter ringkv.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import time
 from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
 from tests.bench.common.figures import calls_needed, percentile
 from tests.bench.common.loops import PhaseFailed
 from tests.bench.common.page import publish, table
@@ -31,13 +32,7 @@ from tests.bench.speed.indexing import read_pages_until, states_of
 from tests.bench.speed.phases import VALUE, shuffled_keys
 from tests.support.local_clusters import CLIENT_TIMEOUT_S, new_cluster, running
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
-
-    Get = Callable[[str], object]
+type Get = Callable[[str], object]
 
 BATCH_KEYS: Final = 10_000
 TURN_S: Final = 1.0

@@ -4,23 +4,18 @@ These functions do what a user does: they read short sorted pages until the node
 They also run with earlier releases, so they import nothing of the index.
 """
 
-from __future__ import annotations
-
 import re
 import time
+from collections.abc import Callable, Collection
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
+from kvstore.client import Client
 from tests.bench.common.loops import PhaseFailed
 from tests.support.local_clusters import CLIENT_TIMEOUT_S
 from tests.support.secure_cluster import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from kvstore.cli.local.local_cluster import LocalCluster
-    from kvstore.client import Client
 
 NO_INDEX: Final = "--no-ordered-index"
 EMPTY_PREFIX: Final = "no-keys:"

@@ -1,7 +1,5 @@
 """A temporary cluster of three nodes that holds the keys of the phases."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 

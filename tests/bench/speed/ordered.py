@@ -4,11 +4,11 @@ Two set-ups run side by side (`side_by_side`): one with the index disabled, and 
 with a ready index.
 """
 
-from __future__ import annotations
-
 import random
+from collections.abc import Sequence
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -25,17 +25,12 @@ from tests.bench.speed.release_client import (
     EMBEDDED_PAGE,
     EMBEDDED_PAGE_KEYS,
     LOAD_BATCH_KEYS,
+    Figures,
 )
 from tests.bench.speed.side_by_side import Plan, ratio_cell, run_rounds, running_side
 from tests.support.local_clusters import CLIENT_TIMEOUT_S
 from tests.support.paths import ROOT
 from tests.support.secure_cluster import run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from tests.bench.speed.release_client import Figures
 
 READS: Final = {
     pages.FIRST_PAGE: f"pages of {pages.PAGE_KEYS} keys, first visits",

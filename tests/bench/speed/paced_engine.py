@@ -3,8 +3,6 @@
 Run as ``python paced_engine.py PORT``. It writes its HTTP itself, to leave the CPU to the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

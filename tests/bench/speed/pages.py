@@ -7,25 +7,18 @@ A page may be cheaper if it was read before: its blocks are cached, and 0.11 als
 So the pages are divided into groups. One is repeated, and each round has another for first visits.
 """
 
-from __future__ import annotations
-
 import random
 import time
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from tests.bench.common.figures import timing_of
+from kvstore.client import Client
+from tests.bench.common.figures import Timing, timing_of
 from tests.bench.common.loops import PhaseFailed
-from tests.bench.speed.phases import VALUE
+from tests.bench.speed.phases import VALUE, Target
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from kvstore.client import Client
-    from tests.bench.common.figures import Timing
-    from tests.bench.speed.phases import Target
-
-    Round = Callable[[], Timing]
+type Round = Callable[[], Timing]
 
 
 CALLS: Final = 50

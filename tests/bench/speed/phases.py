@@ -5,24 +5,18 @@ a get always finds a value. A phase is a function of a `Target` and its length i
 has their names, in the order of the table.
 """
 
-from __future__ import annotations
-
 import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import kvstore
-from tests.bench.common.loops import TASKS, WRK_KEYS_MAX, in_tasks, repeat, run_wrk
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-    from pathlib import Path
-
-    from kvstore.client import AsyncClient, Client
-    from tests.bench.common.figures import Timing
-    from tests.bench.common.loops import Call
+from kvstore.client import AsyncClient, Client
+from tests.bench.common.figures import Timing
+from tests.bench.common.loops import TASKS, WRK_KEYS_MAX, Call, in_tasks, repeat, run_wrk
 
 VALUE: Final = random.Random(1).randbytes(100)
 """Random bytes, because compression would flatter the figures."""

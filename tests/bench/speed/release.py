@@ -4,8 +4,6 @@
 published. A row can differ by a sixth between runs: repeat one that looks slower with `--only`.
 """
 
-from __future__ import annotations
-
 from statistics import median
 from typing import Final
 

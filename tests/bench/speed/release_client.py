@@ -4,32 +4,26 @@ Its first line of input is a `Setup` in JSON. Each further line names a phase: t
 round of it, and prints its `Figures` in JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import kvstore
+from kvstore.client import Client
+from tests.bench.common.figures import Timing
 from tests.bench.common.loops import repeat
 from tests.bench.compare import bookings
 from tests.bench.speed.indexing import make_embedded_index_ready
-from tests.bench.speed.pages import PAGE_PHASES, insert_rounds
+from tests.bench.speed.pages import PAGE_PHASES, Round, insert_rounds
 from tests.bench.speed.phases import PHASES, VALUE, Target
 from tests.support.processes import cpu_us, wait_for_compactions
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.client import Client
-    from tests.bench.common.figures import Timing
-    from tests.bench.speed.pages import Round
 
 WARM_UP_S: Final = 0.3
 EMBEDDED_PAGE_KEYS: Final = 20

@@ -5,21 +5,21 @@ fields that they do not know. A figure is the median of the ratios of many short
 of the machine's speed cancels out. Linux only.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess
 import sys
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
 import kvstore
-from kvstore.cli.local.local_cluster import HOST
+from kvstore.cli.local.local_cluster import HOST, LocalCluster
 from tests.bench.compare.background import wait_until_idle
 from tests.bench.speed.indexing import NO_INDEX, make_index_ready
 from tests.bench.speed.phases import Target, store_all
@@ -28,12 +28,6 @@ from tests.support.earlier_release import running_from
 from tests.support.local_clusters import CLIENT_TIMEOUT_S, new_cluster, running
 from tests.support.paths import ROOT
 from tests.support.processes import pid_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 IDLE_WAIT_S_MAX: Final = 1.0
 """Limit on the wait for compactions before a round, so that a run on a busy machine also ends."""

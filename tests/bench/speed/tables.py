@@ -1,17 +1,17 @@
 """Measure tables beside hand-written indexes, PostgreSQL and the last release, and when large."""
 
-from __future__ import annotations
-
 import inspect
 import random
 import statistics
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count, islice
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import click
 
@@ -30,10 +30,6 @@ from tests.support.earlier_release import LAST_RELEASE, running_from, source_of
 from tests.support.local_clusters import CLIENT_TIMEOUT_S, new_cluster, running, stop
 from tests.support.paths import ROOT
 from tests.support.processes import cpu_us, pid_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
 
 PAGE: Final = 20
 CALLS: Final = {"put": 100, "lookup": 2_000, "page": 100, "backfill": 1}

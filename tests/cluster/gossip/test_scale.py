@@ -1,7 +1,5 @@
 """The cost and the speed of gossip by cluster size."""
 
-from __future__ import annotations
-
 from math import log2
 
 import pytest

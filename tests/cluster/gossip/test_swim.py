@@ -1,8 +1,6 @@
 """The failure detector in virtual time: which failures it finds, how fast, and false
 accusations."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Copies and voters go to different machines, after zones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from itertools import combinations

@@ -1,7 +1,5 @@
 """A plan predicts the copies between two placements."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.placement.plan import BEGIN_S, plan

@@ -1,7 +1,5 @@
 """Rule 7: expired keys that no client reads are removed in the background, and scans skip them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

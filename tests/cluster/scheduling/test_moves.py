@@ -1,9 +1,5 @@
 """Which slots move when: limits, order, pause, throttle, and the progress that is shown."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgpack
 import msgspec
 import pytest
@@ -24,11 +20,8 @@ from kvstore.cluster.replication.reads import ASK_REST_AFTER_MS
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.replication.throttle import Throttle
 from kvstore.cluster.scheduling import incoming_copies, moves, surplus, waves
-from kvstore.cluster.scheduling.moves import Move, Stage
+from kvstore.cluster.scheduling.moves import Move, Moves, Stage
 from tests.support.core_harness import MEMBERS, Cluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.scheduling.moves import Moves
 
 IDS = (1, 2, 3, 4, 5)
 RAW = msgspec.Raw(msgpack.packb(1))

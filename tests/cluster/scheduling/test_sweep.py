@@ -1,15 +1,12 @@
 """The sweep looks at every slot, but only at a part of them in each tick."""
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING
 
 import pytest
 
 from kvstore.cluster.ballot import NO_POSITION, Ballot
 from kvstore.cluster.replication.context import Context
-from kvstore.cluster.replication.slot import Primary, Slot
+from kvstore.cluster.replication.slot import Call, Primary, Slot
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.scheduling import sweep
 from kvstore.cluster.scheduling.catching_up import CatchingUp
@@ -18,9 +15,6 @@ from kvstore.cluster.scheduling.sweep import QUIET_FACTOR, SWEEP_PART_MS, SWEEP_
 from kvstore.cluster.scheduling.takeovers import Takeovers
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.slot import Call
 
 SLOTS = 1_003
 

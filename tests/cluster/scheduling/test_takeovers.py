@@ -1,7 +1,5 @@
 """When a node may take over a slot that has no leader."""
 
-from __future__ import annotations
-
 import random
 
 from kvstore.cluster.ballot import Ballot

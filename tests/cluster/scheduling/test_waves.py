@@ -1,7 +1,5 @@
 """When the next wave of moves may begin."""
 
-from __future__ import annotations
-
 from kvstore.cluster.scheduling.waves import UNIT_MS_MAX, Waves
 
 

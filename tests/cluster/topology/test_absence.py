@@ -1,17 +1,11 @@
 """When other nodes take the slots of a dead node."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from kvstore.cluster.topology.absence import Absences
 from kvstore.cluster.topology.changes import Away, AwayAfter, Back, Leave, apply_change
+from kvstore.cluster.topology.document import Topology
 from tests.cluster.topology.test_changes import cluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.topology.document import Topology
 
 MINUTE = 60_000
 

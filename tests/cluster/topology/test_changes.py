@@ -1,7 +1,5 @@
 """Changes of the topology: their effect, their refusals, and that repeating them does no harm."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

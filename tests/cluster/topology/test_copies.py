@@ -1,7 +1,5 @@
 """What a founder knows of the operator's choice, and whether disks have room for more copies."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Which nodes vote on the topology (rule 17)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

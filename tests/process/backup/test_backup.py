@@ -1,7 +1,5 @@
 """Point-in-time backups, taken from real nodes while others write, and what becomes of them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """`backup`, `restore` and `status` on the directory of an embedded store."""
 
-from __future__ import annotations
-
 import json
 import random
 

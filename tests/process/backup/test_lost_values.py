@@ -1,7 +1,5 @@
 """Backups of a store whose large values have lost a part."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -1,7 +1,5 @@
 """A backup folder may hold files of other programs, and backups that the user has renamed."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

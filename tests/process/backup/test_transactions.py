@@ -1,7 +1,5 @@
 """What the commands that save and recover data say and do in a cluster that uses transactions."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

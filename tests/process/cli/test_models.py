@@ -1,7 +1,5 @@
 """`kvstore models` against real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,21 +1,15 @@
 """Two of three disks are lost: the data of the third one goes into a new cluster."""
 
-from __future__ import annotations
-
 import shutil
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
 from tests.support.cluster_processes import command, kill, running_cluster
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 KEYS = {f"saved:{n}": {"n": n, "raw": b"\x00\xff"} for n in range(2_000)}
 

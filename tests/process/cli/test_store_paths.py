@@ -1,7 +1,5 @@
 """``kv://runs/7`` names the key ``runs/7`` in `cp`, in fsspec and in `publish`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

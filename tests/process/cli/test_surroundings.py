@@ -1,7 +1,5 @@
 """`kvstore up` in surroundings that are usual somewhere: company networks, jobs, closed streams."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

@@ -1,13 +1,12 @@
 """`kvstore up`, as `make run` starts it: three nodes, the demo data, and keys on a terminal."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,10 +17,6 @@ from tests.support.cluster_processes import command, command_here, make_cluster
 from tests.support.local_clusters import free_ports
 from tests.support.local_up import up
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 CITIES = 30_000
 """The least number of cities in the demo data."""

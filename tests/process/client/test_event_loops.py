@@ -1,20 +1,13 @@
 """The asyncio client on both common event loops."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 import uvloop
 
 import kvstore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cli.local.local_cluster import LocalCluster
-
+from kvstore.cli.local.local_cluster import LocalCluster
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,

@@ -1,23 +1,18 @@
 """Nodes die during the transfer of a large value, which goes on with the others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from kvstore.storage.content_files import FOLDER
 from tests.support.cluster_processes import kill, kill_and_start_all
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 pytestmark = pytest.mark.long
 

@@ -1,7 +1,5 @@
 """A project's tests with the fixture `kvstore_db`, in a shell that names a real cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """PyTorch jobs that meet and save through real nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 `test_failover` has watches during the failure of a node.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -12,20 +10,17 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
+from kvstore.client import Client
 from tests.support.cluster_processes import command, kill, kill_and_start_all
 from tests.support.counter_watches import Counts, ThreadWatch
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
-    from kvstore.client import Client
 
 
 @pytest.mark.long

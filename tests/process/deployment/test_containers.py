@@ -4,8 +4,6 @@ No container runs here. Instead the commands of the files run as processes, with
 stand there, each in a network of its own where the names of the other containers are known.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

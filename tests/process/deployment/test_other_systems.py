@@ -1,7 +1,5 @@
 """The main job with a Python that lacks and refuses what it does on macOS and on Windows."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`kvstore serve --processes` with real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,17 +1,18 @@
 """Corrupted, full and failing disks: the node repairs its data, refuses writes, or exits."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal
+from collections.abc import Callable
 from contextlib import closing, suppress
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
+from kvstore.client import Client
 from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure, Unavailable
 from kvstore.node.status.status_records import SPENT
 from kvstore.storage.engine import Table
@@ -22,13 +23,6 @@ from tests.nemesis.damage import DamageReports
 from tests.support.cluster_processes import SMALL, can_stop, command_here, kill, running_cluster
 from tests.support.disks import corrupt_a_record, flip_in_table_of, flip_in_tables, small_disk
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-    from kvstore.client import Client
 
 FAST = [*SMALL, "--scrub-bytes-per-s", "64MiB"]
 KEYS = {f"key:{n}": "x" * 100 for n in range(3_000)}

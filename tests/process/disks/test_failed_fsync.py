@@ -4,16 +4,16 @@ Reads and writes to the page cache still succeed, which makes this worse than a 
 root, a limit on the size of files makes the write itself fail instead.
 """
 
-from __future__ import annotations
-
 import resource
 import signal
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalNode
 from tests.support.cluster_processes import (
     SMALL,
     can_stop,
@@ -24,12 +24,6 @@ from tests.support.cluster_processes import (
 )
 from tests.support.disks import BrittleDisk
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalNode
 
 LOST_DISK_STATUS = 74
 SLOTS = int(SMALL[-1])

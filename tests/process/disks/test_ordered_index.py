@@ -1,7 +1,5 @@
 """The ordered index of real nodes: after each event, sorted pages are compared with the truth."""
 
-from __future__ import annotations
-
 import json
 import signal
 

@@ -1,12 +1,7 @@
 """Users of a machine who do not run the node cannot read its data."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster
-    from kvstore.client import Client
+from kvstore.cli.local.local_cluster import LocalCluster
+from kvstore.client import Client
 
 
 def test_only_the_owner_may_read_what_a_node_writes(cluster: LocalCluster, db: Client) -> None:

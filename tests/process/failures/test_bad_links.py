@@ -1,7 +1,5 @@
 """Nodes and a caller work over a real link with 150 ms, lost packets and little bandwidth."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

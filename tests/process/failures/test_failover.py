@@ -4,25 +4,21 @@ No call fails, no write is lost or applied twice, no event of a watch is missing
 its slots again afterwards. `make bench NAME=failover` measures the latency.
 """
 
-from __future__ import annotations
-
 import signal
 from random import randbytes
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psutil
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from tests.bench.faults.recovery import VALUE_BYTES, sent_bytes
 from tests.bench.faults.scenarios import wait_back
 from tests.support.cluster_processes import kill, leads
 from tests.support.counter_watches import watched
 from tests.support.counters import Counters
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 
 @pytest.fixture

@@ -1,17 +1,11 @@
 """More nodes fail at once than the copies of a key can replace."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster
 from kvstore.errors import KVError
 from tests.support.cluster_processes import kill, kill_and_start_all
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 
 @pytest.mark.long

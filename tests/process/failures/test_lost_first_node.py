@@ -1,7 +1,5 @@
 """The first node of a cluster that grew from one node starts without its data directory."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

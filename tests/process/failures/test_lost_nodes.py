@@ -1,7 +1,5 @@
 """Two of three nodes are lost, and the operator goes on with the third."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import ExitStack

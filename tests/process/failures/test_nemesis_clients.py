@@ -1,7 +1,5 @@
 """The clients of `make check PARTS=nemesis` on a healthy cluster: all operations, no violation."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,12 +1,10 @@
 """More connections than the limit of open files: a node refuses them, and its store works."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -15,9 +13,6 @@ from tests.support.cluster_processes import make_cluster
 from tests.support.local_clusters import running
 from tests.support.redis_processes import gateway
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.long
 

@@ -1,22 +1,16 @@
 """A frozen peer, and more callers than the cluster can serve."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
-from typing import TYPE_CHECKING
 
 import psutil
 import pytest
 
 import kvstore
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from kvstore.cluster.limits import PEER_UNSENT_BYTES_MAX
 from kvstore.errors import OutcomeUnknown, Overloaded
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-
 
 VALUE = bytes(512 * 1_024)
 VALUES = 96

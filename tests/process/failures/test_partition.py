@@ -6,15 +6,16 @@ that is separated from all others loses its slots to them, and leads them again 
 root, packets are dropped silently; otherwise a proxy refuses the connections.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from pathlib import Path
+from typing import Any, Protocol
 
 import pytest
 
+from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 from tests.bench.faults.scenarios import wait_back
 from tests.nemesis.altered_node import NOTHING, set_offset
 from tests.nemesis.proxies import Proxies
@@ -30,12 +31,6 @@ from tests.support.counters import Counters
 from tests.support.local_clusters import running
 from tests.support.network_namespaces import Namespaces
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
 pytestmark = pytest.mark.long
 

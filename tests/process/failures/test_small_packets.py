@@ -1,7 +1,5 @@
 """A path between nodes loses large packets without a word, as with a wrong MTU."""
 
-from __future__ import annotations
-
 from urllib.error import HTTPError
 
 import pytest

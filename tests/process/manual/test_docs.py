@@ -7,8 +7,6 @@ block is what it prints; ``...`` stands for anything. Blocks of other kinds are 
 `test_growing` runs the Python guides, one after the other on the store of the tutorial.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Searches real files for erased keys and values, as the table in docs/operate/maintain.md says."""
 
-from __future__ import annotations
-
 import gzip
 import random
 from contextlib import suppress

@@ -1,19 +1,14 @@
 """Every example runs without errors against real nodes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from kvstore.cli.local.local_cluster import LocalCluster
 from tests.support.cluster_processes import with_long_timeout
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 APPLICATIONS = {"langgraph_saver", "link_board"}
 """These are not scripts. tests/libraries/test_example_applications.py runs them."""

@@ -3,8 +3,6 @@
 The first example of docs/use/testing.md runs with these tests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

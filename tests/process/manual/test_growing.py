@@ -3,8 +3,6 @@
 Also the standby of docs/operate/disaster-recovery.md.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

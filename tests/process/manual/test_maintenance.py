@@ -1,7 +1,5 @@
 """The examples of docs/operate/maintain.md, against real nodes."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Nodes on all interfaces, and nodes whose names get new addresses."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands with --machine, on real nodes. Each loopback address is a machine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,11 +1,9 @@
 """Real nodes join and leave under load: no operation fails, and no data is lost."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -24,10 +22,6 @@ from tests.support.cluster_processes import command_here as command
 from tests.support.counters import Counters
 from tests.support.local_clusters import running
 from tests.support.waiting import WAIT_S, wait_for
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 pytestmark = pytest.mark.long
 

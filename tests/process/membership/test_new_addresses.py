@@ -1,15 +1,13 @@
 """The steps of `docs/operate/membership.md` for nodes with new addresses and restored disks."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,9 +16,6 @@ from tests.support.cluster_processes import command_here
 from tests.support.local_clusters import free_ports
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = pytest.mark.long
 

@@ -1,7 +1,5 @@
 """The asyncio registry of models, and the blocking one beside it, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

@@ -1,7 +1,5 @@
 """The training of the example on real nodes: `make models` shows the rest."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

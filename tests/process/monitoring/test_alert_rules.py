@@ -4,8 +4,6 @@ Real nodes are in `test_alerts_of_real_nodes`. Here time is virtual, so it costs
 some rules wait for half an hour. It begins at 0, the first day of 1970.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

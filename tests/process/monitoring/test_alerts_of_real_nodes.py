@@ -4,8 +4,6 @@ A busy machine causes alerts of its own, so each test waits only for those that 
 `test_alert_rules` checks in virtual time how long the rules wait, and that no other one fires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

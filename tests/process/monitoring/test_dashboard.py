@@ -1,23 +1,22 @@
 """The dashboard of `kvstore up` in a real Chromium."""
 
-from __future__ import annotations
-
 import json
 import re
 import struct
 import time
 import urllib.request
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 from urllib.parse import quote
 from uuid import uuid4
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from msgpack import ExtType
-from playwright.sync_api import expect
+from playwright.sync_api import BrowserContext, Dialog, Locator, Page, Route, expect
 
 import kvstore
 from kvstore.client.core import Unsettled
@@ -25,18 +24,10 @@ from kvstore.cluster.operations import Code, Failed
 from kvstore.http.problems import failure
 from kvstore.node.status.history import START_GRACE_MS
 from tests.support.browser import CHROMIUM, running_browser
-from tests.support.local_up import up
+from tests.support.local_up import Up, up
 from tests.support.secure_cluster import run
 from tests.support.tables import New, assert_indexes_match, new_code
 from tests.support.waiting import wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from playwright.sync_api import BrowserContext, Dialog, Locator, Page, Route
-
-    from tests.support.local_up import Up
 
 pytestmark = [
     pytest.mark.long,

@@ -1,7 +1,5 @@
 """Each program of docs/use/recipes.md runs by itself, and prints what stands below it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`kvstore redis` as a real process, also while nodes are killed, frozen and started again."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -1,7 +1,5 @@
 """The HAProxy configuration and the import from Redis, as `docs/use/redis.md` shows them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -6,8 +6,6 @@ The worker stops first because these libraries may repeat or fail a job that los
 In the end the queues must be empty, since a job that is still there would run a second time.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

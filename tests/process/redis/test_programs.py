@@ -1,7 +1,5 @@
 """Celery, RQ and Django use the cluster as their Redis, while its nodes are killed and frozen."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

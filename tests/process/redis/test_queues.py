@@ -5,8 +5,6 @@ delivered again. Each run of a job therefore records how many redeliveries the q
 and only those excuse a second run. Each job has an id, so adding it again has no effect.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`scripts/bootstrap_cluster.sh` with real nodes, on this machine and through an imitated ssh."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -13,8 +11,8 @@ import subprocess
 import sys
 import time
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -25,9 +23,6 @@ from scripts.bootstrap.process_counts import check_ports_apart, founding_slot_co
 from scripts.bootstrap.remembered import recall, remember
 from tests.support.bootstrap import KVSTORE, SCRIPT, SMALL, Bootstrap, members, zones
 from tests.support.local_clusters import free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 LONG = pytest.mark.long
 

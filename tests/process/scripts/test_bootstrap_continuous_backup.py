@@ -1,7 +1,5 @@
 """`scripts/bootstrap_cluster.sh --continuous-backup`."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts.bootstrap.options import UsageError, parse

@@ -1,7 +1,5 @@
 """The bootstrap script with wrong commands, their corrections, and lost directories."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

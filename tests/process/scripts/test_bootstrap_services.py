@@ -1,7 +1,5 @@
 """`scripts/bootstrap_cluster.sh --service` on machines with nothing but Python and systemd."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`scripts/bootstrap_cluster.sh` through a real ssh server on loopback, which has its own keys."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

@@ -1,8 +1,6 @@
 """The routines of `make check PARTS=routines`, on a small cluster."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -10,9 +8,6 @@ from kvstore.errors import BadRequest, Unavailable
 from tests.bench.faults.load import FailedCall
 from tests.bench.faults.routines import Period, run, unannounced
 from tests.support import network_namespaces
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SLOTS = 64
 PERIODS = [Period("restart", 10, 20, is_outage=False), Period("all off", 30, 40, is_outage=True)]

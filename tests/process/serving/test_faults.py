@@ -1,7 +1,5 @@
 """What clients notice when replicas and engines die, and when revisions change."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 

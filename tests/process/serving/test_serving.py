@@ -1,7 +1,5 @@
 """`kvstore models serve` and `gateway` with their usual clients, unchanged."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

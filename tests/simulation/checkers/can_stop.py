@@ -4,8 +4,6 @@ The product judges by the acknowledgements that a primary has received. This che
 copies themselves, and compares them with what it saw committed some seconds ago.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from typing import TYPE_CHECKING
 

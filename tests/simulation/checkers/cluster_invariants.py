@@ -5,8 +5,6 @@ two replicas that are at the same position at different times. A check is cheap,
 only what has changed since the last one.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any

@@ -16,14 +16,10 @@ Only expiry depends on clocks. A record with a time to live may be gone as soon 
 says so, and must be gone when the slowest does, unless a node does not know the time (rule 50).
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 NEVER = float("inf")
 STEPS_MAX = 300_000

@@ -21,8 +21,6 @@ after it, meet the locks that the faulty node has left. The workload clients of 
 working, and all calls go into the history. The repair and the usual checks follow this phase.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

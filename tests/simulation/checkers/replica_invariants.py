@@ -12,31 +12,24 @@ remembers everything, across crashes:
 - a node that restarted now would find each slot at its position in memory (R12).
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from kvstore.cluster.ballot import NO_BALLOT, NO_POSITION, Position
+from kvstore.cluster.ballot import NO_BALLOT, NO_POSITION, Ballot, NodeId, Position
 from kvstore.cluster.records import unpack_version
 from kvstore.cluster.replication.key_log import decode_entry
-from kvstore.cluster.replication.messages import Ack, Acks, Prepare, Promise
+from kvstore.cluster.replication.messages import Ack, Acks, Prepare, Promise, SlotMessage
 from kvstore.cluster.replication.reconfigure import is_config_committed
 from kvstore.cluster.replication.slot import Primary, Slot, decode_row, encode_row
+from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
+from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
 from tests.simulation.checkers.expiry_index import check_expiry_index
 from tests.simulation.runtime.process_loop import Violation
 from tests.support.core_harness import each_ack
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from kvstore.cluster.ballot import Ballot, NodeId
-    from kvstore.cluster.replication.messages import SlotMessage
-    from kvstore.cluster.replication.slot_config import SlotConfig
-    from kvstore.storage.memory import MemoryEngine
 
 _NOTHING = Slot(0, b"").row()
 _flush = TickStore.flush

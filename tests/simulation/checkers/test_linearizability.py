@@ -1,9 +1,8 @@
 """The checker of histories, on known cases and compared with a simple second implementation."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from itertools import permutations
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -32,9 +31,6 @@ from tests.simulation.checkers.linearizability import (
     torn_batches,
     written_twice,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 OPEN = object()
 SKEW = 1.0

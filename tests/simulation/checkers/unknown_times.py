@@ -1,18 +1,12 @@
 """The moments at which a node did not know the time, and so let no key expire (rule 50)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
-from typing import TYPE_CHECKING
+from contextlib import AbstractContextManager
 from unittest.mock import patch
 
 from kvstore.cluster.clock_vote import ClockVote
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
-    from tests.simulation.checkers.linearizability import Event
-    from tests.simulation.runtime.process_loop import Universe
+from tests.simulation.checkers.linearizability import Event
+from tests.simulation.runtime.process_loop import Universe
 
 TICK_S = 0.01
 

@@ -5,8 +5,6 @@ Each fault has its own generator, so that leaving one out changes nothing about 
 everything has three undamaged copies again, because no store can survive the loss of a majority.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ faults wait until a step is sent. The protocol also allows steps to be lost, lat
 which seldom happens on the simulated TCP connections.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
@@ -24,7 +22,7 @@ if TYPE_CHECKING:
     from tests.simulation.runtime.machines import Machine
     from tests.simulation.search.world import World
 
-    Hit = Callable[[list[Machine]], None]
+type Hit = Callable[[list[Machine]], None]
 
 LATE_S = (0.005, 0.06, 0.3, 1.0)
 

@@ -5,8 +5,6 @@ cut drops all packets. A cut may have one direction only, and may spare the clie
 The other nodes reach each other and all clients.
 """
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ A slow seed has its `Speeds` during the chaos and the liveness phase, whose limi
 missed them, or replaces a lost disk, or joins. Finally, writes must not wait for one slow disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager, suppress

@@ -1,14 +1,9 @@
 """Bugs to plant in the vote on the time (rule 50)."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import pytest
 
 from kvstore.cluster.clock_vote import ClockVote
 from tests.simulation.planted.registry import Search, plant
-
-if TYPE_CHECKING:
-    import pytest
 
 
 @plant(Search.WRONG_CLOCK)

@@ -4,10 +4,9 @@ The bugs without a search only cost time. `test_slow_copies` and `tests.cluster.
 find them.
 """
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
+import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.replication import (
@@ -23,9 +22,6 @@ from kvstore.cluster.replication.resending import SentPage
 from kvstore.cluster.replication.slot import Copy, Slot
 from kvstore.cluster.scheduling import incoming_copies
 from tests.simulation.planted.registry import Search, plant
-
-if TYPE_CHECKING:
-    import pytest
 
 
 @plant(Search.LONG_COPIES)

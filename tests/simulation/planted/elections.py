@@ -1,8 +1,6 @@
 """Bugs in elections and their timers. Each has a directed test that notices it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import pytest
 
 from kvstore.cluster.replication import candidate, slow_nodes
 from kvstore.cluster.replication.slot import Primary
@@ -10,9 +8,6 @@ from kvstore.cluster.replication.speeds import Speeds
 from kvstore.cluster.scheduling import succession, takeovers
 from tests.simulation.planted.registry import plant
 from tests.simulation.runtime.disk import DiskCommit
-
-if TYPE_CHECKING:
-    import pytest
 
 
 @plant(search=None)

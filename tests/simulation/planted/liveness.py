@@ -1,18 +1,13 @@
 """Bugs that wait for a faulty node until its repair, so that only the liveness phase notices."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
+import pytest
 
 from kvstore.cluster.replication.messages import Step
-from kvstore.cluster.replication.steps import Inquire
+from kvstore.cluster.replication.steps import Inquire, StepBody
 from kvstore.cluster.transactions.delivery import Delivery
 from tests.simulation.planted.registry import Search, plant
-
-if TYPE_CHECKING:
-    import pytest
-
-    from kvstore.cluster.replication.steps import StepBody
 
 DAY_S = 86_400
 

@@ -1,21 +1,23 @@
 """Bugs to plant outside replication: members, storage, clients, watches, gossip."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Container, Iterable, Mapping
+from typing import Any
 
 import msgspec
+import pytest
 
 from kvstore.client.core import ClientCore
+from kvstore.client.runs import Run
 from kvstore.client.watch.session import WatchSession
-from kvstore.cluster.ballot import NO_BALLOT, NO_POSITION
-from kvstore.cluster.gossip.members import Member, MemberState
+from kvstore.cluster.ballot import NO_BALLOT, NO_POSITION, NodeId
+from kvstore.cluster.gossip.members import Member, MemberState, MemberUpdate
 from kvstore.cluster.gossip.swim import Swim
 from kvstore.cluster.operations import Code, Failed
 from kvstore.cluster.replication import quorum, reconfigure
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.feed import Feed
 from kvstore.cluster.replication.messages import Drop
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.scheduling import moves
 from kvstore.cluster.scheduling.handovers import Handovers
@@ -26,23 +28,10 @@ from kvstore.node.membership.membership import Membership
 from kvstore.node.routing.forwarding import Forwarding
 from kvstore.node.routing.router import Router
 from kvstore.node.status.lag import Lag
-from kvstore.storage.engine import Table
+from kvstore.storage.engine import Batch, Table
 from kvstore.storage.tick_store import TickStore
 from kvstore.wire.protocol import FROM_NOW
 from tests.simulation.planted.registry import Search, plant
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping
-
-    import pytest
-
-    from kvstore.client.runs import Run
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.gossip.members import MemberUpdate
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.storage.engine import Batch
-
 
 # -- members ---------------------------------------------------------------------------------
 

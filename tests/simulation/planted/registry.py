@@ -4,8 +4,6 @@ A test that finds nothing proves little until it has found something. Each bug i
 developer could make in one function, written as a function that patches the production code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from importlib import import_module

@@ -4,45 +4,36 @@ The random workloads have neither checks of expiring keys nor backups. The scena
 `test_deposed_primaries` find those bugs.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import msgspec
+import pytest
 
-from kvstore.cluster.ballot import NO_BALLOT
-from kvstore.cluster.operations import Deleted
+from kvstore.cluster.ballot import NO_BALLOT, NodeId
+from kvstore.cluster.operations import Deleted, Result
 from kvstore.cluster.records import pack_version, record_version
 from kvstore.cluster.replication import candidate, copying, evaluate, replica, transfer, writes
-from kvstore.cluster.replication.key_log import encode_entry
-from kvstore.cluster.replication.messages import Ack, Acks, Prepare
-from kvstore.cluster.replication.outputs import Redirect
+from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.key_log import LogEntry, encode_entry
+from kvstore.cluster.replication.messages import (
+    Accept,
+    Ack,
+    Acks,
+    Content,
+    Establish,
+    Install,
+    Prepare,
+    Promise,
+    Refuse,
+)
+from kvstore.cluster.replication.outputs import Outputs, Redirect
 from kvstore.cluster.replication.reads import Read, Reads
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Call, Copy, Primary, Slot
+from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.snapshots import coordinator, participant
 from tests.simulation.planted.registry import Search, plant
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    import pytest
-
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.operations import Result
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.key_log import LogEntry
-    from kvstore.cluster.replication.messages import (
-        Accept,
-        Content,
-        Establish,
-        Install,
-        Promise,
-        Refuse,
-    )
-    from kvstore.cluster.replication.outputs import Outputs
-    from kvstore.cluster.replication.slot import Call, Copy, Slot
-    from kvstore.cluster.replication.slot_config import SlotConfig
 
 
 @plant(Search.GENERAL)

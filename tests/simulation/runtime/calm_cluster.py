@@ -4,20 +4,16 @@
 of a seed, so a test can limit it where it could not limit a time. Only the product's calls count.
 """
 
-from __future__ import annotations
-
 import cProfile
 import pstats
+from collections.abc import Callable, Coroutine
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from tests.simulation.runtime.machines import Caller, Machine, MachineSettings
 from tests.simulation.runtime.network import Network
 from tests.simulation.runtime.process_loop import Universe
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
 
 NODES = 3
 READY_S = 60.0

@@ -10,27 +10,21 @@ The counts depend on the Python version, and on the caches that earlier runs in 
 have filled. So tests assert wide ratios. cProfile cannot run at the same time.
 """
 
-from __future__ import annotations
-
 import gc
 import heapq
 import os
 import sys
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
 
 import kvstore
 from kvstore.storage.memory import MemoryEngine
 from tests.simulation.runtime.disk import DiskCommit
 from tests.simulation.runtime.machines import Machine
 from tests.simulation.runtime.network import Transport
-from tests.simulation.runtime.process_loop import NEVER, Process
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import FrameType
-
-    from tests.simulation.runtime.process_loop import Callback
+from tests.simulation.runtime.process_loop import NEVER, Callback, Process
 
 # The prices are fitted to the CPU time of real nodes, on a Xeon with 2 GHz and Python 3.11.
 CALL_US = 0.85

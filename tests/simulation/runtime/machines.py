@@ -1,12 +1,11 @@
 """Simulated machines for nodes and clients, which run the production code."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from kvstore.client.aio import AsyncClient
 from kvstore.client.core import ClientCore
@@ -21,14 +20,8 @@ from kvstore.node.startup import Startup
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
 from tests.simulation.runtime.disk import RESERVE_BYTES, Disk, DiskCommit
-from tests.simulation.runtime.process_loop import Process
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.simulation.runtime.network import Network
-    from tests.simulation.runtime.process_loop import Universe
-
+from tests.simulation.runtime.network import Network
+from tests.simulation.runtime.process_loop import Process, Universe
 
 PORT, HTTP_PORT = 7401, 8401
 SPARES = 2

@@ -14,8 +14,6 @@ Seeded generators and the order of events decide everything. `trace` is a hash o
 runs of a seed can be compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import hashlib
@@ -23,8 +21,9 @@ import heapq
 import inspect
 from asyncio import events
 from collections import deque
+from collections.abc import Callable, Coroutine
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.client.transport import dialling
 from kvstore.client.transport.dialling import resolve_async
@@ -32,13 +31,7 @@ from kvstore.common import listening
 from kvstore.node.ports import port as node_port
 from kvstore.node.tasks import fatal_error_of
 from kvstore.storage.engine import EngineError
-from tests.simulation.runtime.network import Listener
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from tests.simulation.runtime.network import Network
-
+from tests.simulation.runtime.network import Listener, Network
 
 ITERATION_S = 20e-6
 HANDLE_S = 5e-6

@@ -1,7 +1,5 @@
 """A simulated disk that hangs counts as a fault until its last sync has ended."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulated network: its faults end when they are repaired."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -9,8 +9,6 @@ run with every fault hides what a run with few would show). It also reduces size
 code so that rare paths are taken (FoundationDB's "buggify").
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from math import inf
 from random import Random

@@ -6,19 +6,13 @@ remaining parts mostly behave as before. A run counts as failing in the same way
 begins with the same words.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from kvstore.cluster.placement.slots import slot_of
+from tests.simulation.search.plan import Fault, Plan
 from tests.simulation.search.world import World
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.simulation.search.plan import Fault, Plan
 
 RUNS_MAX = 150
 _SLOT = re.compile(r"\bslot (\d+)")

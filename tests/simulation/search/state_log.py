@@ -3,8 +3,6 @@
 It looks at the nodes after every step and changes nothing, so a run with this log is the same run.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.replication.slot import Candidate, Primary

@@ -5,11 +5,11 @@ nodes crash and links fail. A value says itself what it should be, so a mix of t
 the end all values must be whole, and the disks must hold their content and nothing else.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -28,16 +28,11 @@ from kvstore.storage.tick_store import TickStore
 from kvstore.wire import frames
 from kvstore.wire.frames import FrameDecoder
 from tests.simulation.runtime.disk import DiskFiles
+from tests.simulation.runtime.machines import Caller
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.search.plan import rng_of
 from tests.simulation.search.world import World
 from tests.simulation.seeds import chunks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from random import Random
-
-    from tests.simulation.runtime.machines import Caller
 
 KEYS = ("model", "optimizer")
 PART = 20

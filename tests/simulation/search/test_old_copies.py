@@ -1,7 +1,5 @@
 """A disk is put back to an old copy while only one other disk has the newest writes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

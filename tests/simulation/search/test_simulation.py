@@ -1,34 +1,27 @@
 """Whole clusters from fixed seeds; `make simulate` runs more of them."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
 import sys
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
+from kvstore.cluster.ballot import NodeId
+from kvstore.cluster.replication.messages import SlotMessage
 from kvstore.cluster.slot_table import SlotTable
 from tests.simulation.planted import replication as planted
 from tests.simulation.planted.other_layers import scan_repeats_the_last_key
-from tests.simulation.planted.registry import all_bugs
+from tests.simulation.planted.registry import Plant, all_bugs
 from tests.simulation.plants import default_names, is_slip
 from tests.simulation.runtime.process_loop import Violation
-from tests.simulation.search.plan import draw_plan, draw_whole_plan, with_tables
+from tests.simulation.search.plan import Plan, draw_plan, draw_whole_plan, with_tables
 from tests.simulation.search.shrink import Shrinker, kind_of, run, story
 from tests.simulation.search.world import World
 from tests.simulation.seeds import chunks
 from tests.simulation.simulate import quiet, run_seed
 from tests.simulation.workloads.watches import changes_of
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.messages import SlotMessage
-    from tests.simulation.planted.registry import Plant
-    from tests.simulation.search.plan import Plan
 
 CHAOS_S = 5.0
 """Limit for the length of a seed here: many short ones show more than a few long ones."""

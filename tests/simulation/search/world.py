@@ -16,11 +16,11 @@ watchers must have heard everything. With transactions across slots, the bank mu
 every backup. Each point of a continuous backup must equal a full read of its snapshot.
 """
 
-from __future__ import annotations
-
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import patch
 
 from kvstore.storage.ordered_index import IndexState
@@ -36,7 +36,7 @@ from tests.simulation.runtime.machines import PORT, SPARES, Caller, Machine, Mac
 from tests.simulation.runtime.network import Network, ack_timeouts
 from tests.simulation.runtime.process_loop import Universe, Violation
 from tests.simulation.search.knobs import turned
-from tests.simulation.search.plan import LONG_TTL_S, draw_plan, rng_of
+from tests.simulation.search.plan import LONG_TTL_S, Plan, draw_plan, rng_of
 from tests.simulation.search.state_log import StateLog
 from tests.simulation.workloads import across_slots
 from tests.simulation.workloads import keys as key_workload
@@ -53,12 +53,6 @@ from tests.simulation.workloads.points import PlanWithPoints, Points
 from tests.simulation.workloads.snapshot_reads import SNAPSHOT_KINDS, SnapshotClient
 from tests.simulation.workloads.tables import Tables
 from tests.simulation.workloads.watches import Observer
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Coroutine, Iterator
-
-    from tests.simulation.search.plan import Plan
 
 LOOK_S = 0.2
 START_S = 30.0

@@ -6,16 +6,9 @@ time that passes, and now and then all nodes lose power at once. So there are fa
 between two takeovers, where replication bugs hide.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Primary, Slot
+from kvstore.cluster.slot_table import SlotTable
 from tests.simulation.walks.random_walk import SLOT, Op, World
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.slot import Slot
-    from kvstore.cluster.slot_table import SlotTable
 
 POWER_CUT_RATE = 0.004
 

@@ -6,10 +6,9 @@ because faults do most damage there. In the end all nodes learn the newest owner
 must have moved to them completely.
 """
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.messages import Accept, Drop
 from kvstore.cluster.replication.slot import Primary, Slot
 from kvstore.cluster.replication.slot_config import SlotConfig
@@ -17,9 +16,6 @@ from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
 from kvstore.storage.memory import MemoryEngine
 from tests.simulation.walks.random_walk import SLOT, Op, SimNode, World
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
 
 SLOTS = 2
 MEND_RATE = 0.1

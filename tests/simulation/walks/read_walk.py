@@ -6,21 +6,17 @@ or forwarded by a node that confirms them in the same message. A get must never 
 than the newest one that was acknowledged before the get began, nor a write that is not committed.
 """
 
-from __future__ import annotations
-
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.operations import Deleted, Done, Found
 from kvstore.cluster.records import decode_record
+from kvstore.cluster.replication.outputs import Records
 from tests.simulation.runtime.process_loop import Violation
 from tests.support.core_harness import SLOT, ClientCall, Cluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.outputs import Records
 
 IDS = (1, 2, 3, 4, 5)
 STEPS = 70

@@ -5,19 +5,12 @@ suffice to repair it. All other faults continue, even in the middle of a repair.
 see the damaged record, and in the end all copies must be undamaged and equal.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from kvstore.cluster.records import is_intact
+from kvstore.cluster.replication.slot import Slot
 from kvstore.storage.engine import Table
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.walks.busy_walk import BusyWorld
 from tests.simulation.walks.random_walk import SLOT, SimNode
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.slot import Slot
-
 
 ROT_RATE = 0.1
 

@@ -1,18 +1,12 @@
 """All kinds of walks over fixed seeds, and with a planted bug, which they must find."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.simulation.planted import other_layers
 from tests.simulation.planted import replication as planted
+from tests.simulation.planted.registry import Plant
 from tests.simulation.seeds import chunks
 from tests.simulation.walks.walk_selection import walk
-
-if TYPE_CHECKING:
-    from tests.simulation.planted.registry import Plant
 
 PLANTED_SEEDS_MAX = 100
 

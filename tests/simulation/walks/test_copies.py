@@ -1,16 +1,14 @@
 """Whole copies with small key logs and pages of one record, and pages that arrive too late."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 import pytest
 
 from kvstore.cluster.ballot import NO_POSITION, Ballot
 from kvstore.cluster.replication import key_log, retention, transfer, writes
+from kvstore.cluster.replication.context import Context
 from kvstore.cluster.replication.messages import Accept, Ask, Chunk, Drop, Fetch, Willing
 from kvstore.cluster.replication.resending import SEND_AGAIN_MS
+from kvstore.cluster.replication.slot import Copy, Slot
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import record_prefix
@@ -18,10 +16,6 @@ from tests.simulation.seeds import chunks
 from tests.simulation.walks import random_walk
 from tests.simulation.walks.random_walk import World
 from tests.support.core_harness import SLOT, Cluster
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Copy, Slot
 
 pytestmark = pytest.mark.long
 

@@ -5,10 +5,7 @@ replicas must stay equal, the cluster must heal, and in the end no expired recor
 disk, although no client reads it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+import msgspec
 import pytest
 
 from kvstore.cluster.operations import Put
@@ -20,9 +17,6 @@ from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.seeds import chunks
 from tests.simulation.walks import random_walk
 from tests.simulation.walks.busy_walk import BusyWorld
-
-if TYPE_CHECKING:
-    import msgspec
 
 pytestmark = pytest.mark.long
 

@@ -4,8 +4,6 @@
 too rarely to test them within seconds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.replication import transfer

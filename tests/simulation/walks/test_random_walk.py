@@ -1,7 +1,5 @@
 """The plain and the busy random walk over fixed seeds."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,23 +1,17 @@
 """Walks of gets over fixed seeds, and with planted bugs, which they must find."""
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import pytest
 
+from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.replication.reads import Reads
 from tests.simulation.planted import reads as planted_reads
 from tests.simulation.planted import replication as planted
 from tests.simulation.planted.registry import searchable_in
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.walks.read_walk import ReadWalk
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.cluster.ballot import NodeId
 
 SEEDS = 20
 

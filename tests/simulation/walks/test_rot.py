@@ -1,17 +1,13 @@
 """The walk with damaged records (rule 18) over fixed seeds, and with planted bugs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from kvstore.cluster.replication.slot import Slot
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.seeds import chunks
 from tests.simulation.walks.rot_walk import RottingWorld
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.slot import Slot
 
 pytestmark = pytest.mark.long
 

@@ -1,24 +1,16 @@
 """The walk with watchers over fixed seeds, and with planted bugs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from kvstore.cluster.replication import watches
 from kvstore.cluster.replication.changes import SUPERSEDED
-from kvstore.cluster.replication.feed import Feed
-from kvstore.cluster.replication.outputs import CommittedChange
+from kvstore.cluster.replication.feed import Feed, Joining
+from kvstore.cluster.replication.outputs import CommittedChange, Outputs
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.seeds import chunks
 from tests.simulation.walks.watch_walk import WatchedWorld
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.cluster.replication.feed import Joining
-    from kvstore.cluster.replication.outputs import Outputs
 
 pytestmark = pytest.mark.long
 

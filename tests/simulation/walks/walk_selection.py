@@ -1,7 +1,5 @@
 """Choose a walk by seed, with sizes of the production code that are small enough to be reached."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from random import Random
 from unittest.mock import patch

@@ -6,22 +6,16 @@ each must have heard every operation since it began, once and in order, and a co
 changes must equal the slot.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING
 
 from kvstore.cluster.records import record_version, unpack_version
 from kvstore.cluster.replication.changes import SUPERSEDED, WatchState
 from kvstore.cluster.replication.key_log import decode_entry
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice
-from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.slot import Primary, Slot
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.walks.busy_walk import BusyWorld
 from tests.simulation.walks.random_walk import SLOT, SimNode
-
-if TYPE_CHECKING:
-    from kvstore.cluster.replication.slot import Slot
 
 
 class Link:

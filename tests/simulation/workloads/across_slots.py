@@ -9,27 +9,21 @@ They are also the tellers of a bank without a tag (`tests.simulation.workloads.b
 seeds the workers of `tests.simulation.workloads.phantoms`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
+from kvstore.client.aio import AsyncClient
 from kvstore.errors import OutcomeUnknown, VersionConflict
 from tests.simulation.checkers.linearizability import Batch, Conflicted, Delete, Event, Get, Put
+from tests.simulation.runtime.machines import Caller
 from tests.simulation.runtime.process_loop import Violation
+from tests.simulation.search.plan import Plan
 from tests.simulation.workloads.bank import TOTAL, Teller, accounts_of, faults_of
-from tests.simulation.workloads.keys import EPOCH_S, REFUSALS, TTL_S, WorkloadClient
+from tests.simulation.workloads.keys import EPOCH_S, REFUSALS, TTL_S, History, WorkloadClient
 from tests.simulation.workloads.phantoms import WORKLOADS, Phantoms, Worker
-
-if TYPE_CHECKING:
-    from random import Random
-
-    from kvstore.client.aio import AsyncClient
-    from tests.simulation.runtime.machines import Caller
-    from tests.simulation.search.plan import Plan
-    from tests.simulation.workloads.keys import History
 
 KEY_PREFIX = "shared"
 BURST_OPERATIONS = 5

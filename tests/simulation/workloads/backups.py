@@ -1,7 +1,5 @@
 """Snapshots of a simulated cluster, each of which must hold whole batches and the whole bank."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.records import decode_record, is_intact

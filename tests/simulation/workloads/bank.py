@@ -8,8 +8,6 @@ is an absent key. Every run of a function checks what it sees, also one that is 
 - each teller's count of transfers is what the teller was told (a commit happens once).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

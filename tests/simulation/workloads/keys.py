@@ -8,14 +8,15 @@ the library promised: a result, "nothing was written" (refused), or nothing (ope
 A scan is recorded as a read of every key that it could have returned, with or without a value.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
+from kvstore.client.aio import AsyncClient
 from kvstore.errors import (
     DeadlineExceeded,
     KVError,
@@ -41,15 +42,8 @@ from tests.simulation.checkers.linearizability import (
     Swap,
     Touch,
 )
-from tests.simulation.runtime.process_loop import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-    from random import Random
-
-    from kvstore.client.aio import AsyncClient
-    from tests.simulation.runtime.machines import Caller
-    from tests.simulation.runtime.process_loop import Universe
+from tests.simulation.runtime.machines import Caller
+from tests.simulation.runtime.process_loop import Universe, Violation
 
 REFUSALS = (Unavailable, DeadlineExceeded, Overloaded)
 TTL_S = 0.4

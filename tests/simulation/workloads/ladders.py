@@ -10,8 +10,6 @@ quiet before. The competing workloads of `phantoms` seldom get there, so each la
 its own, few writes, and readers that begin at the same time as its writer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

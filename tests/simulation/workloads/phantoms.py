@@ -11,8 +11,6 @@ lost one. Every run of a function checks what it sees, also a run that does not 
 - *ladder*: see `tests.simulation.workloads.ladders`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import count

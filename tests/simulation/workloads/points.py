@@ -3,31 +3,22 @@
 The backup's real requests cross the simulated network. Only the folder is left out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING
 
-from kvstore.backup.changes import DELETED, read_changes
+from kvstore.backup.changes import DELETED, Changes, read_changes
 from kvstore.backup.continuous.schedule import pause_s
-from kvstore.backup.nodes import Nodes, SnapshotLost
+from kvstore.backup.nodes import MarkedSnapshot, Nodes, SnapshotLost
 from kvstore.client.address import Target
 from kvstore.client.core import ClientCore
 from kvstore.cluster.records import BALLOT_BYTES, are_intact
 from kvstore.errors import Unavailable
-from kvstore.wire.protocol import Rows
-from tests.simulation.runtime.machines import PORT
+from kvstore.wire.protocol import Rows, Snapshot
+from tests.simulation.runtime.machines import PORT, Caller, Machine
 from tests.simulation.runtime.process_loop import Violation
 from tests.simulation.search.plan import Plan, rng_of
-
-if TYPE_CHECKING:
-    from kvstore.backup.changes import Changes
-    from kvstore.backup.nodes import MarkedSnapshot
-    from kvstore.wire.protocol import Snapshot
-    from tests.simulation.runtime.machines import Caller, Machine
 
 Records = dict[bytes, bytes]
 

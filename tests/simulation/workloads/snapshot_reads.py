@@ -3,8 +3,6 @@
 The history has the results of one moment as a single operation, so a torn read is not linearizable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -13,24 +13,25 @@ No event is demanded for other deletions, `touch`, expiry, and operations that a
 `Observer.missed`. It gets the history, and in the simulation also the bank's transfers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from kvstore.client.watch.watch import WatchEvent
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import KVError
-from tests.simulation.checkers.linearizability import Batch, Conflicted, Delete, Incr, Mistyped
+from tests.simulation.checkers.linearizability import (
+    Batch,
+    Conflicted,
+    Delete,
+    Event,
+    Incr,
+    Mistyped,
+)
+from tests.simulation.runtime.machines import Caller
 from tests.simulation.runtime.process_loop import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from kvstore.client.watch.watch import WatchEvent
-    from tests.simulation.checkers.linearizability import Event
-    from tests.simulation.runtime.machines import Caller
 
 AGAIN_S = 0.2
 

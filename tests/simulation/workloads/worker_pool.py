@@ -1,18 +1,13 @@
 """Processes that do the same work, while they and the nodes are killed, frozen and cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import random
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.simulation.runtime.calm_cluster import CalmCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from tests.simulation.runtime.machines import Caller
+from tests.simulation.runtime.machines import Caller
 
 WORKERS = 5
 CHAOS_S = 20.0

@@ -1,7 +1,5 @@
 """All rows, in the order of the table."""
 
-from __future__ import annotations
-
 import re
 
 from tests.stalls.rows import clients, commands, gateways, recipes, watches

@@ -1,7 +1,5 @@
 """Rows of operators' commands."""
 
-from __future__ import annotations
-
 import json
 import logging
 import time

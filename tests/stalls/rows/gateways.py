@@ -1,7 +1,5 @@
 """Rows of programs that use the Redis gateway or the model gateway."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

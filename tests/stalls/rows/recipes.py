@@ -1,7 +1,5 @@
 """Rows of programs that wait for each other: locks, elections and queues."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

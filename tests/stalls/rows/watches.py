@@ -1,7 +1,5 @@
 """Rows of programs that follow changes. They make progress when all keys have become newer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

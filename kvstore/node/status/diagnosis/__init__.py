@@ -12,13 +12,13 @@ so advice is a list of its own. It changes no level, headline, exit status or me
 A command in a remedy is complete and stands in backticks. The dashboard offers to copy it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
 from kvstore.common.units import counted
+from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, MachineRow
 from kvstore.node.status.diagnosis.advice import find_advice
 from kvstore.node.status.diagnosis.few_copies import one_copy, two_copies
 from kvstore.node.status.diagnosis.other_clusters import displaced_nodes, stray_nodes
@@ -47,11 +47,6 @@ from kvstore.node.status.diagnosis.slots import (
     under_replicated_slots,
 )
 from kvstore.node.status.diagnosis.stopping import must_stay
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, MachineRow
 
 KINDS: Final = (
     "dead-nodes",

@@ -1,20 +1,15 @@
 """Advice: what an operator should do in time, although the cluster works."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.common.units import human_time
-from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.cluster_report import ClusterReport, Diagnosis
 from kvstore.node.status.diagnosis.few_copies import one_copy
 from kvstore.node.status.diagnosis.other_clusters import reused_addresses
 from kvstore.node.status.diagnosis.running_nodes import reported_advice
 from kvstore.node.status.diagnosis.wording import join_names, share_of_keys
 from kvstore.node.status.status_records import name_order
-
-if TYPE_CHECKING:
-    from kvstore.node.status.cluster_report import ClusterReport
 
 COPIES_MIN: Final = 3
 """The fewest copies, nodes and machines with which the loss of one stops no key."""

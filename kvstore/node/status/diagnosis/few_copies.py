@@ -1,14 +1,9 @@
 """Fewer than three copies of each key, although the operator has not chosen that."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.limits import REPLICAS_DEFAULT
-from kvstore.node.status.cluster_report import Diagnosis, nodes_by_machine
-
-if TYPE_CHECKING:
-    from kvstore.node.status.cluster_report import ClusterReport
+from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, nodes_by_machine
 
 _MAKE_THREE: Final = (
     "check that each disk has room for its share of three copies, and run "

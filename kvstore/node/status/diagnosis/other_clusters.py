@@ -1,16 +1,9 @@
 """Addresses that two clusters use for one of their nodes (`membership.other_clusters`)."""
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
-
-from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, NodeRow
 from kvstore.node.status.diagnosis.wording import join_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from kvstore.node.status.cluster_report import ClusterReport, NodeRow
 
 
 def stray_nodes(report: ClusterReport) -> Iterator[Diagnosis]:

@@ -1,12 +1,17 @@
 """Problems of nodes that are down, do not respond, or have bad links to each other."""
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from kvstore.node.routing.route_table import ABSENT
-from kvstore.node.status.cluster_report import SILENT, Diagnosis
+from kvstore.node.status.cluster_report import (
+    SILENT,
+    ClusterReport,
+    Diagnosis,
+    NodeRow,
+    StoppedSlots,
+)
 from kvstore.node.status.diagnosis.wording import (
     join_names,
     names_with_is_or_are,
@@ -14,11 +19,6 @@ from kvstore.node.status.diagnosis.wording import (
     unusable_keys,
 )
 from kvstore.node.status.status_records import name_order
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from kvstore.node.status.cluster_report import ClusterReport, NodeRow, StoppedSlots
 
 SEE_CERTIFICATES: Final = "the lines about certificates say what is wrong with them"
 

@@ -1,24 +1,17 @@
 """Problems of running nodes: readiness, disks, clocks, releases, and what they report."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Iterator
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.cluster.clock_vote import CONFLICT_MS, DISAGREEMENT_MS, TRUSTED_MS, votes
 from kvstore.cluster.replication.slow_nodes import OUTLIER_SYNC_MS
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.common.units import human_bytes, human_time
-from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.cluster_report import ClusterReport, Diagnosis
 from kvstore.node.status.diagnosis.wording import join_names, names_with_is_or_are
-from kvstore.node.status.status_records import ARRIVAL_MS, SPENT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from kvstore.node.status.cluster_report import ClusterReport
-    from kvstore.node.status.status_records import NodeStatus
+from kvstore.node.status.status_records import ARRIVAL_MS, SPENT, NodeStatus
 
 SLOW_SYNC_MS: Final = 20.0
 """Threshold for a slow disk. Each write waits for a sync on two nodes."""

@@ -1,24 +1,17 @@
 """Problems of slots: damaged, lagging or missing copies, no quorum, and blocked keys."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from kvstore.common.units import counted, human_bytes
-from kvstore.node.status.cluster_report import Diagnosis
+from kvstore.node.status.cluster_report import AwaitedCopy, ClusterReport, Diagnosis
 from kvstore.node.status.diagnosis.wording import (
     join_names,
     share_of_keys,
     slots_named,
     unusable_keys,
 )
-from kvstore.node.status.status_records import name_order
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.node.status.cluster_report import AwaitedCopy, ClusterReport
-    from kvstore.node.status.status_records import BlockedKeys
+from kvstore.node.status.status_records import BlockedKeys, name_order
 
 COPIES_LISTED_MAX: Final = 3
 

@@ -1,21 +1,16 @@
 """Decides whether a node or a machine can be stopped safely."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from kvstore.node.routing.route_table import ABSENT
+from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, NodeRow
 from kvstore.node.status.diagnosis.wording import (
     join_names,
     names_with_is_or_are,
     share_of_keys,
     unusable_keys,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.node.status.cluster_report import ClusterReport, Diagnosis, NodeRow
 
 FEWER_COPIES: Final = (
     "dead-nodes",

@@ -1,13 +1,9 @@
 """Phrases for diagnoses: lists of names, and shares of keys."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.node.status.cluster_report import ClusterReport
+from kvstore.node.status.cluster_report import ClusterReport
 
 NAMES_MAX: Final = 4
 """Limit on the node names in a sentence. Longer lists are shortened."""

@@ -8,21 +8,22 @@ Then one large slot is measured on a single node, for the memory of each command
 continuous backups (`points.py`) and their history (`history.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import click
 
 import kvstore
+from kvstore.client import Client
 from tests.bench.common.figures import MIB
 from tests.bench.common.page import page_option, publish, table
 from tests.bench.common.runner import dir_option, measuring
@@ -39,12 +40,6 @@ from tests.bench.speed.backup.points import (
     longest_loss_s,
 )
 from tests.support.local_clusters import new_cluster, running
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from kvstore.client import Client
 
 BATCH_KEYS: Final = 20_000
 LARGE_MIB: Final = 64

@@ -5,10 +5,9 @@ twice, so that few records are encoded. A day is a whole number of cycles, so al
 share their files.
 """
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -27,9 +26,6 @@ from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import VERSION_BYTES, encode_record
 from tests.bench.speed.backup.points import CHAIN_CHANGES, EVERY_S, new_value
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 DAY_POINTS: Final = 86_400 // EVERY_S
 KEYS: Final = DAY_POINTS // 8 * CHAIN_CHANGES

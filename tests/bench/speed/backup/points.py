@@ -4,18 +4,18 @@ The cost of a point is measured with the backup's rounds in this process, so tha
 command is not counted. The effect on writers is measured with the real command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import click
 import msgspec
@@ -26,17 +26,12 @@ from kvstore.backup.copying import back_up
 from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.formats.deltas import Delta, Point, encode_delta
 from kvstore.backup.history import History
+from kvstore.cli.local.local_cluster import LocalCluster
 from kvstore.client.address import parse_url
 from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import VERSION_BYTES, encode_record
 from tests.bench.common.figures import cpu_s
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from kvstore.cli.local.local_cluster import LocalCluster
 
 EVERY_S: Final = 10
 ROUNDS: Final = 10

@@ -1,7 +1,5 @@
 """A folder in a bucket of each real S3 server."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Outages, refusals and the peculiarities of other S3 servers, imitated by a proxy."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`kvstore backup --every` as a process: the guide, TLS, and faults."""
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

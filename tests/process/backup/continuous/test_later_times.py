@@ -1,7 +1,5 @@
 """`restore --at` into the same store, with a time after the newest point."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

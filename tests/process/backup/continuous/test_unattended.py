@@ -1,7 +1,5 @@
 """`kvstore backup --every` as a process: its retention, its limit on starts, and a lost lock."""
 
-from __future__ import annotations
-
 import re
 import signal
 from contextlib import closing, contextmanager

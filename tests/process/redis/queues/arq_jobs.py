@@ -5,8 +5,6 @@ whatever the server is. arq passes the error on, or takes it for a job that exis
 program adds such a job again under the same id, and starts its worker again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Snapshots in virtual time, while clients write, and nodes are killed and cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Rule 10: a broken link together with a restart, or with dead nodes, stops no slot."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,19 +1,13 @@
 """All disks fill up at once while clients write: only operations that need space stop."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
+from kvstore.client.aio import AsyncClient
 from kvstore.errors import KVError, Overloaded
 from kvstore.recipes import NotAcquired
 from kvstore.recipes.aio.queue import AsyncQueue
 from tests.simulation.runtime.disk import RESERVE_BYTES
 from tests.simulation.scenarios.failures.test_long_outage import SLOTS, OutageHarness
-
-if TYPE_CHECKING:
-    from kvstore.client.aio import AsyncClient
 
 WRITERS = 20
 

@@ -1,7 +1,5 @@
 """The number of copies of a cluster that begins with fewer than three machines (R17)."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

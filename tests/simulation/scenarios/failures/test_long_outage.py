@@ -1,9 +1,8 @@
 """A node that is dead for long, in virtual time: others take its slots and give them back."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Coroutine
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -13,9 +12,6 @@ from kvstore.cluster.topology.document import ACTIVE, AWAY
 from tests.simulation.runtime.machines import Caller, Machine, MachineSettings
 from tests.simulation.runtime.network import Network
 from tests.simulation.runtime.process_loop import Universe
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
 
 SLOTS = 8
 NODES = 4

@@ -4,8 +4,6 @@ A seed chooses the size of the cluster, the nodes, whether a survivor lags behin
 moving, and whether the survivors crash while the command runs. Afterwards the lost disks come back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

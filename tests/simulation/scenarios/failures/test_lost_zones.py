@@ -1,7 +1,5 @@
 """A whole zone is lost, in virtual time. All keys have a quorum, so every call must succeed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """How long writes wait when a node is cut off or frozen, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Waiters that were killed leave their places in the line. They delay the others only briefly."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Many callers wait for one lock, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

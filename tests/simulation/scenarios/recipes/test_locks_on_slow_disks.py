@@ -1,7 +1,5 @@
 """Locks and semaphores whose writes take a large part of their time to live."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Recipes in virtual time, while their processes and the nodes are killed, frozen and cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,19 +1,14 @@
 """How many Python calls the nodes make, so that unnecessary work does not return unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 import pytest
 
+from kvstore.client.aio import AsyncClient
 from tests.simulation.runtime.calm_cluster import NODES, CalmCluster, count_calls
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from kvstore.client.aio import AsyncClient
 
 KEYS = [f"k{number}" for number in range(3_000)]
 VALUE = b"x" * 100

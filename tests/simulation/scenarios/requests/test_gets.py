@@ -1,7 +1,5 @@
 """Gets need no tick, but ticks watch over them, and they share questions."""
 
-from __future__ import annotations
-
 import asyncio
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """`update`, locks and queues act on confirmed reads: never on an old copy, nor without a quorum."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,19 +1,14 @@
 """Small calls beside bulk traffic, on a disk that takes 80 MiB a second from all nodes together."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import pytest
 
+from kvstore.storage.engine import Batch
 from tests.simulation.runtime.calm_cluster import CalmCluster
 from tests.simulation.runtime.disk import Disk, DiskEngine
 from tests.simulation.runtime.machines import Machine
-
-if TYPE_CHECKING:
-    from kvstore.storage.engine import Batch
-    from tests.simulation.runtime.process_loop import Universe
+from tests.simulation.runtime.process_loop import Universe
 
 pytestmark = pytest.mark.long
 

@@ -1,7 +1,5 @@
 """Nodes and callers are far from each other, in virtual time: distance is not taken for a fault."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

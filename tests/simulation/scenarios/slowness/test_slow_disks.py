@@ -1,7 +1,5 @@
 """Rule 37: with slow disks, a cluster is slow but works. All times are virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.planted import elections as planted_elections

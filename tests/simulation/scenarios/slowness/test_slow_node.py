@@ -1,7 +1,5 @@
 """Rule 38: one slow node does not hold up a healthy quorum. All times are virtual."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Rule 37: no timer abandons the same work for ever while all disks are slow."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from random import Random

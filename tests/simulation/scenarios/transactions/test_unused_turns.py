@@ -1,7 +1,5 @@
 """A caller that writes nothing gives up its turn at once, and no turn of another caller."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 
