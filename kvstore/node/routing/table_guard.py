@@ -154,7 +154,7 @@ class TableGuard:
         """Return the name of a table whose keys a batch writes without checking its definition."""
         existing: list[bytes] = []
         absent: list[bytes] = []
-        for write in batch.writes + batch.validated_checks if batch.ranges else batch.writes:
+        for write in (*batch.writes, *batch.validated_checks):
             if type(write) is Incr or write.expect is None or DEFINITION not in write.key:  # type: ignore[union-attr]
                 continue
             if found := DEFINITION_OR_MARK.fullmatch(write.key):

@@ -1,6 +1,7 @@
 """A slot that a transaction only reads is validated, and gets no write (R51)."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -8,7 +9,7 @@ from msgspec.structs import replace
 from kvstore.client.exchange import Pause
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.validation import Validator
-from kvstore.cluster.transactions.ranges import TIMEOUT_MS
+from kvstore.cluster.transactions import ranges
 from kvstore.node import range_validations
 from tests.simulation.planted.transactions import wrap
 from tests.simulation.scenarios.transactions.test_absent_keys import TwoClients
@@ -158,7 +159,7 @@ def test_a_coin_that_evades_the_validation_of_absent_keys_is_found(c, monkeypatc
         return verdict._replace(positions=positions)
 
     c.call(c.db.delete_many([first, second]))
-    monkeypatch.setattr("kvstore.cluster.transactions.ranges.TIMEOUT_MS", 10 * TIMEOUT_MS)
+    monkeypatch.setattr(ranges, "TIMEOUT_MS", 10 * ranges.TIMEOUT_MS)
     c.transact(note_absence)
     assert c.call(c.db.get(target)) == 1
 
@@ -176,3 +177,34 @@ def test_the_commit_with_locks_follows_without_another_run(c, monkeypatch, troub
     c.call(c.db.put(c.participant_key, "old"))
     assert writes_of(c, copying(c.participant_key, c.home_key)) > 1
     assert (c.runs, c.call(c.db.get(c.home_key))) == (1, "old")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("write", ["incr", "put"])
+def test_the_writers_of_a_busy_key_do_not_take_turns(c, monkeypatch, write):
+    """With locks in the other slots, the home needs none of its own, and commits them together."""
+
+    async def vote(tx):
+        await tx.get(c.participant_key)
+        getattr(tx, write)(c.home_key, 1)
+
+    async def burst():
+        await asyncio.gather(*[c.db.transact(vote) for _ in range(50)])
+
+    lock_home = Mock(wraps=ranges.lock_home)
+    monkeypatch.setattr(ranges, "lock_home", lock_home)
+    c.call(burst())
+    assert lock_home.call_count <= 1
+
+
+@pytest.mark.long
+def test_megabytes_of_values_are_validated_in_one_step(c, monkeypatch):
+    async def summarise(tx):
+        tx.put(c.home_key, len(await tx.get_many(keys)))
+        monkeypatch.setattr(Validator, "validate", lambda *arguments: validate(*arguments))
+
+    keys = [f"document:{n}" for n in range(200)]
+    validate = Mock(wraps=Validator.validate)
+    c.call(c.db.put_many(dict.fromkeys(keys, bytes(10_000))))
+    c.transact(summarise)
+    assert validate.call_count == len(c.machines)
