@@ -53,7 +53,7 @@ would have cost no more. Most rows belong to other slots, and one tag there may 
 GAPS_MAX: Final = 4
 """It also gives up after this many long runs of deleted rows. Each costs as much as 500 rows."""
 
-_TABLE: Final = Table.EXPIRY
+_TABLE: Final = Table.ORDERED_INDEX
 _ROWS_END: Final = prefix_end(INDEX_ROWS)
 _ROW: Final = INDEX_ROWS + b"%b\0\0%b"
 _USER_KEY: Final = slice(len(INDEX_ROWS), -PREFIX_BYTES - 2)
@@ -80,7 +80,7 @@ class OrderedIndex:
 
     Args:
         engine: The engine, whose `write` calls `before_write` while the index `is_maintained`.
-        get: Reads a row of `Table.EXPIRY` while the engine is being opened.
+        get: Reads a row of `Table.ORDERED_INDEX` while the engine is being opened.
         writes_after: Returns the engine's number of writes after a batch with this many entries.
     """
 

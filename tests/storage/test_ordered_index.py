@@ -236,7 +236,7 @@ class RocksWalk(Walk):
     @rule()
     def flush_and_compact(self):
         self.engine.flush()
-        for table in (Table.RECORDS, Table.EXPIRY):
+        for table in (Table.RECORDS, Table.ORDERED_INDEX):
             self.engine._tables[table].compact_range(None, None)
 
     @precondition(lambda self: self.may_reopen)

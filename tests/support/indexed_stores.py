@@ -101,7 +101,7 @@ class Truth(dict):
 def rows_and_records(directory):
     """Return the record keys that the index of a closed store lists, and those that exist."""
     with read_store(directory) as engine:
-        rows = engine.scan(Table.EXPIRY, INDEX_ROWS, prefix_end(INDEX_ROWS), limit=10**6)
+        rows = engine.scan(Table.ORDERED_INDEX, INDEX_ROWS, prefix_end(INDEX_ROWS), limit=10**6)
         records = engine.scan(Table.RECORDS, b"", ABOVE_ALL, limit=10**6)
     return set(_record_keys([row for row, _ in rows])), {key for key, _ in records}
 

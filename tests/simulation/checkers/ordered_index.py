@@ -13,7 +13,7 @@ def check_ordered_index(engine):
     index = engine.index
     if not index.is_maintained:
         return
-    rows = engine.scan(Table.EXPIRY, INDEX_ROWS, prefix_end(INDEX_ROWS), limit=ALL)
+    rows = engine.scan(Table.ORDERED_INDEX, INDEX_ROWS, prefix_end(INDEX_ROWS), limit=ALL)
     listed = {row[-6:] + row[len(INDEX_ROWS) : -8].replace(b"\0\xff", b"\0") for row, _ in rows}
     stored = {key for key, _ in engine.scan(Table.RECORDS, b"", ABOVE_ALL, limit=ALL)}
     is_ready = index.state is IndexState.READY

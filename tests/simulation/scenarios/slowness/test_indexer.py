@@ -94,9 +94,9 @@ def test_the_scrub_notices_a_missing_row_and_the_index_is_built_again(c):
     start(c)
     run_until(c, "ready")
     engine = c.machines[0].disk.engine
-    rows = engine.scan(Table.EXPIRY, INDEX_ROWS, prefix_end(INDEX_ROWS), limit=2)
+    rows = engine.scan(Table.ORDERED_INDEX, INDEX_ROWS, prefix_end(INDEX_ROWS), limit=2)
     batch = engine.batch()
-    batch.delete(Table.EXPIRY, rows[1][0])
+    batch.delete(Table.ORDERED_INDEX, rows[1][0])
     engine.write(batch)
     assert KEYS[1] not in page(c)
     node = c.machines[0].node
