@@ -22,14 +22,14 @@ class Plant(NamedTuple):
 def growing_queue_is_progress(patch):
     """Any change of a send queue's size counts as progress, also that by new requests."""
 
-    def is_moving(progress, sock, buffered_bytes, now):
+    def is_sending(progress, sock, buffered_bytes, now):
         unsent = buffered_bytes + silence.unsent_bytes(sock)
         if unsent != progress._unsent_bytes:
             progress._unsent_bytes = unsent
             progress._stalls_at = now + silence.STALL_TIMEOUT_S
         return now < progress._stalls_at
 
-    patch.setattr(silence.SendProgress, "is_moving", is_moving)
+    patch.setattr(silence.TransferProgress, "_is_sending", is_sending)
 
 
 def new_jobs_restart_the_wait(patch):
