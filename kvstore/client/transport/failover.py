@@ -18,7 +18,7 @@ There is no I/O here. The rule is a flow (`kvstore.client.exchange`), which each
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import count
 from math import inf
 from struct import unpack
@@ -82,6 +82,12 @@ class Connection(Protocol):
         """Send a probe, if `Probes.begin` returns one."""
 
 
+type Candidate = tuple[str, Connection | None]
+"""The address of a possible witness, and the open connection to it, if there is one."""
+
+type Candidates = Callable[[], Iterable[Candidate]]
+
+
 class Failover:
     """The rule for the connections of one client. `now` is a monotonic clock in seconds."""
 
@@ -102,16 +108,16 @@ class Failover:
             self.overdue_s = max(OVERDUE_S_MIN, 3 * took_s)
             self._busy_until = self._now() + took_s
 
-    def watch(self, late: Connection, witnesses: Callable[[], list[str]]) -> Flow[bool]:
+    def watch(self, late: Connection, candidates: Candidates) -> Flow[bool]:
         """Return True once a connection has to be given up, or False once nothing is unanswered.
 
-        `witnesses` returns those of `Failover.witnesses` that the transport can ask now.
+        `candidates` returns those of `Failover.witnesses` that the transport can ask now.
         """
         while requests := late.unanswered():
             left_s = min(map(self._overdue_at, requests)) - self._now()
             if left_s > 0:  # meanwhile, a quick answer of another node may lower `overdue_s`
                 yield Pause(min(max(left_s, 0.001), STEP_S))
-            elif (yield from self._examine(late, witnesses)):
+            elif (yield from self._examine(late, candidates)):
                 return True
         return False
 
@@ -121,7 +127,7 @@ class Failover:
         busy_s = self.overdue_s if request.asked_at < self._busy_until else 0.0
         return request.asked_at + max(busy_s, least_s)
 
-    def _examine(self, late: Connection, witnesses: Callable[[], list[str]]) -> Flow[bool]:
+    def _examine(self, late: Connection, candidates: Candidates) -> Flow[bool]:
         """Return True if the connection fails, or False if all overdue requests get answers."""
         now = self._now()
         newest = -inf
@@ -144,7 +150,7 @@ class Failover:
                 if now - late.received_at > STEP_S and late.is_known_broken():
                     return True
                 question_at = now + interval_s
-                reply = yield from self._ask(witnesses(), questions, question_at)
+                reply = yield from self._ask(_ranked([*candidates()], late), questions, question_at)
                 if type(reply) is Routes and reports_failure(reply, late, now):
                     return True
                 if reply is not None and is_silence(reply):
@@ -177,6 +183,13 @@ class Failover:
             self.overdue_s = max(self.overdue_s if asked_at < self._busy_until else 0.0, PAUSE_S)
             self._busy_until = max(self._busy_until, self._now() + PAUSE_S)
         return reply
+
+
+def _ranked(candidates: Sequence[Candidate], late: Connection) -> list[str]:
+    """Return the connected witnesses first. Omit the late node, which may have another address."""
+    node = late.greeting.node
+    connected = [address for address, each in candidates if each and each.greeting.node != node]
+    return connected + [address for address, each in candidates if each is None]
 
 
 def reports_failure(routes: Routes, late: Connection, now: float) -> bool:
