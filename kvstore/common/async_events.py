@@ -1,7 +1,6 @@
-"""An event for asyncio tasks, with the two methods of `events.Signal`."""
+"""An event for asyncio tasks, with the methods of `events.Signal`."""
 
 import asyncio
-from contextlib import suppress
 
 
 class AsyncSignal:
@@ -14,8 +13,14 @@ class AsyncSignal:
         """Set the event, and wake all waiting tasks."""
         self._event.set()
 
-    async def wait(self, seconds: float) -> None:
-        """Wait until the event is set, for at most `seconds`."""
-        with suppress(TimeoutError):
+    def clear(self) -> None:
+        """Make later calls of `wait` wait again."""
+        self._event.clear()
+
+    async def wait(self, seconds: float) -> bool:
+        """Return whether the event is set within `seconds`."""
+        try:
             async with asyncio.timeout(seconds):
-                await self._event.wait()
+                return await self._event.wait()
+        except TimeoutError:
+            return False

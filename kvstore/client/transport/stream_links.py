@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvstore.client.exchange import Arrival, LinkLost, Listen, Received
+from kvstore.common.async_events import AsyncSignal
 from kvstore.common.tasks import start_vital
 from kvstore.system.clock import monotonic
 from kvstore.wire.protocol import RouteQuery, Watch
@@ -77,7 +78,7 @@ class StreamLinks:
         self.receivers: dict[str, Receiver] = {}
         self._opening: dict[str, tuple[asyncio.Task[None], list[Watch | RouteQuery]]] = {}
         self._inbox: list[Arrival] = []
-        self._filled = asyncio.Event()
+        self._filled = AsyncSignal()
         self._paused = False
         self._closed = False
 
@@ -96,11 +97,7 @@ class StreamLinks:
             self._send(address, frame)
         if not self._inbox:
             self._filled.clear()
-            try:
-                async with asyncio.timeout(max(0.0, step.deadline - self._now())):
-                    await self._filled.wait()
-            except TimeoutError:
-                pass
+            await self._filled.wait(max(0.0, step.deadline - self._now()))
         arrivals = self._inbox
         self._inbox = []
         for address, arrival in arrivals:
