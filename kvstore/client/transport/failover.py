@@ -108,7 +108,7 @@ class Failover:
             self.overdue_s = max(OVERDUE_S_MIN, 3 * took_s)
             self._busy_until = self._now() + took_s
 
-    def watch(self, late: Connection, candidates: Candidates) -> Flow[bool]:
+    def monitor(self, late: Connection, candidates: Candidates) -> Flow[bool]:
         """Return True once a connection has to be given up, or False once nothing is unanswered.
 
         `candidates` returns those of `Failover.witnesses` that the transport can ask now.
