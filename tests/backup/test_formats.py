@@ -11,12 +11,14 @@ from kvstore.backup.continuous.verifying import verify
 from kvstore.backup.folders.local import LocalFolder
 from kvstore.backup.folders.names import is_generated
 from kvstore.backup.folders.protocol import data_files
+from kvstore.backup.formats.metadata import decode_backup
+from kvstore.backup.formats.pieces import read_index
 from kvstore.backup.history import History
 from kvstore.backup.overlay import merge
 from kvstore.backup.reader import Reader
 from kvstore.errors import CorruptValue
 
-BACKUPS = sorted((Path(__file__).parent / "backups").glob("format-[12].tar.xz"))
+BACKUPS = sorted((Path(__file__).parent / "backups").glob("format-[12]*.tar.xz"))
 
 
 @pytest.mark.parametrize("archive", BACKUPS, ids=lambda path: path.name.partition(".")[0])
@@ -39,6 +41,22 @@ def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with kvstore.open(folder, read_only=True) as db, pytest.raises(CorruptValue, match="damaged"):
         db.get("large")
+
+
+@pytest.mark.parametrize(("name", "has_sizes"), [("format-2", False), ("format-2-sizes", True)])
+def test_the_recorded_sizes_are_those_of_the_files(name, has_sizes, tmp_path):
+    with tarfile.open(BACKUPS[0].with_name(f"{name}.tar.xz")) as packed:
+        packed.extractall(tmp_path)
+    folder = tmp_path / name
+    (file,) = folder.glob("*.backup")
+    backup = decode_backup(file.read_bytes())
+    indexes = [read_index(LocalFolder(folder), slot.name) for slot in backup.slots if slot]
+    recorded = {piece.name: piece.stored_bytes for index in indexes for piece in index}
+    recorded |= {value: backup.sizes.get(value) for value in backup.checksums}
+    assert recorded == {
+        f"{path.parent.name}/{path.name}": path.stat().st_size if has_sizes else None
+        for path in [*folder.glob("pieces/*"), *folder.glob("values/*")]
+    }
 
 
 def test_a_restore_with_deltas_needs_the_list_of_slots_but_not_their_count(tmp_path):
