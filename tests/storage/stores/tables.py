@@ -68,6 +68,7 @@ def write(db):
         members(db, "team").build(on_progress=interrupt)
     prices(db).build()
     prices(db).put_many(PRICES)
+    prices(db).put(PRICES[0])  # creates a mark, which `table-2` lacks and `table-2-marks` has
 
 
 def interrupt(_):
