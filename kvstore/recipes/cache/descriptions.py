@@ -199,7 +199,8 @@ class _ResultDescription(CallDescription):
 def is_same(one: object, other: object) -> bool:
     """Return whether two values have the same types and contents, at every depth.
 
-    Objects whose state cannot be read are compared with ``==``.
+    Objects whose state cannot be read are compared with ``==``. The `is_same` of typed values does
+    not fit here: it ignores time zones, exact classes and undeclared attributes.
     """
     first = _ResultDescription()
     second = _ResultDescription()
