@@ -100,10 +100,12 @@ class Disks:
         reachable: The nodes that it can reach now.
     """
 
-    def __init__(self, me: NodeId, reachable: AbstractSet[NodeId]) -> None:
+    def __init__(
+        self, me: NodeId, reachable: AbstractSet[NodeId], worker_writes: WorkerWrites
+    ) -> None:
         self._me = me
         self._reachable = reachable
-        self.worker_writes = NO_WORKER_WRITES
+        self.worker_writes = worker_writes
         self.full: set[NodeId] = set()
         """Nodes that are short of disk space, possibly including this one."""
         self.without_reserve: set[NodeId] = set()
