@@ -27,7 +27,7 @@ from kvstore.embedded.thread import CallTimedOut, LoopThread
 from kvstore.errors import ClientClosed, SetupError, Unavailable
 from kvstore.node.garbage_collection import GarbageCollection
 from kvstore.node.membership.founding import ClusterEntry
-from kvstore.node.node import Node
+from kvstore.node.node import Node, NodeOptions
 from kvstore.node.recovery import stored_topology
 from kvstore.node.startup import Startup
 from kvstore.node.tasks import fatal_error_of, report_fault
@@ -285,11 +285,11 @@ class EmbeddedNode:
         )
         node = None
         try:
-            node = await Node.start(startup, space=space, ordered_index=self._ordered_index)
+            options = NodeOptions(ordered_index=self._ordered_index)
+            node = await Node.start(startup, space=space, options=options)
             self._running = node
-            snapshots = node.snapshots
             self._garbage = GarbageCollection(
-                node.id, startup.deps, node, node.table, lambda: snapshots.participant.needs_content
+                node.id, startup.deps, node, node.table, node.snapshots.participant
             )
             await node.wait_ready()
         except BaseException:

@@ -115,7 +115,3 @@ class _Stream(asyncio.StreamReaderProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport  # type: ignore[assignment] # uvloop's is no subclass of it
         super().connection_made(transport)
-
-
-PLAIN: Final = Dialler()
-"""Connects without TLS."""

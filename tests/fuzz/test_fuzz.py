@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -171,7 +172,7 @@ def test_a_negative_id_or_time_is_refused(frame: Request | SnapshotQuery) -> Non
 
 @pytest.mark.parametrize("room_bytes", [-(2**63), 2**63])
 def test_any_room_on_a_disk_fits_into_the_routes(room_bytes: int) -> None:
-    disks = DiskRoom(1, lambda: room_bytes)
+    disks = DiskRoom(1, SimpleNamespace(room_bytes=room_bytes, disk=0))
     room = disks.for_value([(1,), (2,), (3,)])
     assert 0 <= msgspec.msgpack.decode(msgspec.msgpack.encode(room)) <= 2**63
 

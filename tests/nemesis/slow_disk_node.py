@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from kvstore.cli.main import main as kvstore_command
 from kvstore.cluster.operations import Failed
-from kvstore.node.ports.dispatcher import Dispatcher
+from kvstore.node.ports.responder import Responder
 from kvstore.node.routing import router
 from kvstore.redis.storage.store import Store
 from kvstore.storage import disk_waits
@@ -65,14 +65,14 @@ def slow_down_disk(file):
 def snapshot_in_slices():
     """The node commits writes between the gets, and calls each complete answer a snapshot."""
 
-    def answer_as_snapshots(dispatcher, done, answer=Dispatcher.answer):
+    def answer_as_snapshots(responder, done, answer=Responder.answer):
         for pending in done:
             if Failed not in map(type, pending.results):
                 pending.snapshot_count = len(pending.results)
-        answer(dispatcher, done)
+        answer(responder, done)
 
     router.snapshot_read_of = lambda *_: None
-    Dispatcher.answer = answer_as_snapshots
+    Responder.answer = answer_as_snapshots
 
 
 def snapshot_from_two_answers():

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -91,13 +92,12 @@ async def test_nodes_know_the_free_space_of_each_other(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first, *_, last = cluster.sites
         last.node.disk_room.own = lambda: 12_345
-        last.node.gossip._room = last.node.disk_room.own
         await until(lambda: first.node.routes().room_bytes == 12_345, "n1 knows the room of n3")
 
 
 def test_each_node_needs_room_for_its_share() -> None:
     one, two, three, four = 1, 2, 3, 4
-    room = DiskRoom(one, lambda: 1_000)
+    room = DiskRoom(one, SimpleNamespace(room_bytes=1_000, disk=0))
     owners = [(one, two), (three, one), (two, three), (two, one)]  # shares 3/4, 3/4, 2/4
     assert room.for_value(owners) == 1_333
     room.note(two, 300)
@@ -111,4 +111,4 @@ def test_each_node_needs_room_for_its_share() -> None:
     assert room.for_value(owners) == 400, "node 4 has no copies"
     room.note(three, 300, 7)
     assert room.for_value(owners) == 240, "two nodes on one disk have five copies of four slots"
-    assert DiskRoom(one, lambda: None).for_value(owners) is None
+    assert DiskRoom(one, None).for_value(owners) is None

@@ -13,7 +13,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.topology.changes import Leave, Together, Weigh
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import SetupError
-from kvstore.node.dialling import PLAIN
+from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import NoMember, make_founding
 from kvstore.node.membership.founding import ask as ask_node
 from kvstore.wire.protocol import Request, RouteQuery
@@ -50,7 +50,7 @@ async def test_the_error_says_that_a_founders_address_is_an_http_port() -> None:
         with pytest.raises(
             SetupError, match=f"the answer from {address} did not come from a node: .*HTTP port"
         ):
-            await ask_node(address, CLIENT, RouteQuery(1), PLAIN)
+            await ask_node(address, CLIENT, RouteQuery(1), Dialler())
 
 
 @pytest.mark.parametrize("first_has_left", [False, pytest.param(True, marks=pytest.mark.long)])

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,8 @@ from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Sends, Swim
 from kvstore.node.clock import SystemClock
 from kvstore.node.cluster_clock import ClusterClock
-from kvstore.node.gossip import GossipDriver
+from kvstore.node.gossip import GossipDriver, GossipLinks
+from kvstore.node.routing.disk_room import DiskRoom
 from kvstore.wire.node_protocol import Gossip
 from tests.simulation.runtime.machines import SimClock
 from tests.simulation.runtime.network import Network
@@ -23,6 +25,20 @@ pytestmark = pytest.mark.virtual_time
 
 def now_ms() -> int:
     return SystemClock().now_ms()
+
+
+def driver_of(swim: Swim, links: GossipLinks, clock: ClusterClock) -> GossipDriver:
+    roster = SimpleNamespace(
+        topology=SimpleNamespace(epoch=1), starts=SimpleNamespace(present=None)
+    )
+    return GossipDriver(
+        swim=swim,
+        links=links,
+        roster=roster,
+        disk_room=DiskRoom(1, None),
+        clock=clock,
+        on_state=lambda node, state: None,
+    )
 
 
 class Links:
@@ -41,7 +57,7 @@ async def test_a_helper_answers_in_time_though_its_own_period_is_long() -> None:
     swim.join((2, 3), now_ms())
     links = Links()
     clock = ClusterClock(1, SystemClock())
-    driver = GossipDriver(swim, links, lambda node, state: None, lambda: 1, lambda: None, clock)
+    driver = driver_of(swim, links, clock)
     driver.start()
     target, ping = await links.sent.get()
     assert isinstance(ping, Ping)
@@ -78,11 +94,7 @@ async def test_the_driver_sleeps_between_an_answered_probe_and_the_next() -> Non
 
     swim = Counted(1, SwimSettings(probe_interval_ms=100), random.Random(0), clock.now_ms())
     swim.join((2, 3), clock.now_ms())
-    driver = process.run_within(
-        lambda: GossipDriver(
-            swim, Answering(), lambda node, state: None, lambda: 1, lambda: None, clock
-        )
-    )
+    driver = process.run_within(lambda: driver_of(swim, Answering(), clock))
     process.call_soon(driver.start)
     universe.run(1.05)
     assert 10 <= looks <= 12

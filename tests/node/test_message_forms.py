@@ -34,8 +34,8 @@ from kvstore.cluster.operations import (
 )
 from kvstore.cluster.records import decode_record
 from kvstore.cluster.transactions import failures
-from kvstore.node.membership.membership import NO_MEMBER
 from kvstore.node.ports.checks import check_operations
+from kvstore.node.roster import NO_MEMBER
 from kvstore.node.routing.admission import Admission
 from kvstore.node.routing.pending_request import NO_ROOM, PARTLY_READ
 from kvstore.security.access import Access, refusal

@@ -40,7 +40,7 @@ async def test_connections_are_refused_until_the_slots_are_read(tmp_path: Path) 
 
 
 async def test_an_error_during_the_start_is_the_one_that_is_reported(monkeypatch) -> None:
-    def fail(*_: object) -> None:
+    def fail(*_: object, **named: object) -> None:
         raise EngineError("a block cannot be read")
 
     monkeypatch.setattr(node_module, "KeyCount", fail)

@@ -8,7 +8,7 @@ import pytest
 import kvstore
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.node.ports.slow_calls import INTERVAL_S
-from tests.support.node_harness import HOST, running
+from tests.support.node_harness import HOST, SLOT_COUNT, running
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.virtual_time
@@ -23,7 +23,7 @@ async def test_slow_calls_get_one_line_a_second(caplog, shows_keys):
     ):
         slow_calls = harness.node.slow_calls
         for threshold_ms in (0, 3_600_000):
-            slow_calls.configure(threshold_ms, shows_keys=shows_keys)
+            slow_calls.__init__(SLOT_COUNT, threshold_ms=threshold_ms, shows_keys=shows_keys)
             await db.incr("quick")
         slow_calls.threshold_s = -1  # every call is slow
         await db.put("session", "private")

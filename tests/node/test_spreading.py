@@ -170,7 +170,7 @@ async def test_a_removed_node_learns_of_its_removal_and_stops_serving(
 async def test_old_and_invalid_topology_documents_are_ignored(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first = cluster.sites[0]
-        old = first.node.membership.document()
+        old = first.node.roster.document()
         changed = await change(first, rezoned(first, "b"), tell=True)
         await all_at(cluster, changed)
         for document in (old, b"", b"\xc1"):

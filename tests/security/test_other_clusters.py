@@ -39,7 +39,7 @@ async def test_members_call_in_time_after_a_long_absence(certs, tmp_path):
 
 async def test_a_caller_without_a_certificate_does_not_count(certs, tmp_path):
     async with running_cluster(tmp_path, "") as cluster:
-        hello = cluster.sites[0].node.membership.hello("node")
+        hello = cluster.sites[0].node.roster.hello("node")
         new = cluster.add()
         new.security = NodeSecurity(certs / "node")
         await new.open()

@@ -13,21 +13,20 @@
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
-from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.cluster.topology.absence import Absences
 from kvstore.cluster.topology.changes import Away, Back, Readdress, Remove
 from kvstore.cluster.topology.document import AWAY, LEAVING, TopologyError
 from kvstore.common.log import get_logger
 from kvstore.errors import KVError
-from kvstore.node.dialling import Dialler
+from kvstore.node.dependencies import Dependencies
 from kvstore.node.membership.founding import ask
 from kvstore.node.membership.membership import Membership
 from kvstore.node.membership.moved_nodes import next_readdress
 from kvstore.node.neighbours import Neighbours
+from kvstore.node.roster import Roster
 from kvstore.wire.node_protocol import TopologyQuery
 
 log = get_logger(__name__)
@@ -42,31 +41,24 @@ class AutomaticChanges:
     """The background task that changes the topology without an operator's request.
 
     For example, it records this node's new address, and reassigns the slots of a long-dead node.
-
-    Args:
-        me: This node.
-        membership: Provides the current topology, and commits the changes.
-        neighbours: Reports which nodes are dead.
-        table: The replication core: the state machine of this node's slots.
-        now_ms: Monotonic time in milliseconds.
-        dialler: Connects to other nodes.
     """
 
     def __init__(
         self,
-        me: NodeId,
+        *,
+        deps: Dependencies,
+        roster: Roster,
         membership: Membership,
         neighbours: Neighbours,
         table: SlotTable,
-        now_ms: Callable[[], int],
-        dialler: Dialler,
     ) -> None:
-        self._me = me
+        self._me = roster.me
+        self._roster = roster
         self._membership = membership
         self._neighbours = neighbours
         self._table = table
-        self._now_ms = now_ms
-        self._dialler = dialler
+        self._now_ms = deps.clock.now_ms
+        self._dialler = deps.dialler
         self._absences = Absences()
         self._confirmed_once: Remove | None = None
 
@@ -74,7 +66,7 @@ class AutomaticChanges:
         """Check periodically for due topology changes, while this node is a member."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if not self._neighbours.is_member:
+            if not self._roster.is_member:
                 return
             change = self._due() or await self._removal_confirmed_twice()
             if change is None:
@@ -89,11 +81,11 @@ class AutomaticChanges:
                 )
 
     def _leads_system_slot(self) -> bool:
-        return self._table.leader_of(self._membership.topology.system_slot) == self._me
+        return self._table.leader_of(self._roster.topology.system_slot) == self._me
 
     def _due(self) -> Readdress | Remove | Back | Away | None:
         """Return the topology change that this node should make now, if any."""
-        topology = self._membership.topology
+        topology = self._roster.topology
         me = topology.node(self._me)
         if me is None:
             return None
@@ -130,7 +122,7 @@ class AutomaticChanges:
         proposes the change. First, all live nodes must confirm that they have the same topology,
         and that the slots which they lead have finished moving.
         """
-        topology = self._membership.topology
+        topology = self._roster.topology
         if not self._leads_system_slot():
             return None
         up = [m for m in topology.nodes if not self._neighbours.is_down(m.id)]
@@ -144,7 +136,7 @@ class AutomaticChanges:
             if member.id == self._me:
                 continue
             try:
-                hello = self._membership.hello("node")
+                hello = self._roster.hello("node")
                 answer = await ask(member.address, hello, TopologyQuery(), self._dialler)
             except OSError, TimeoutError, KVError:
                 return None

@@ -18,6 +18,7 @@ from kvstore.cluster.topology.system_slot import COPIES_KEY
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.dependencies import Dependencies
 from kvstore.node.recovery import stored_founding
+from kvstore.node.roster import Roster
 from kvstore.wire.protocol import Request, Response
 
 TIMEOUT_MS: Final = 5_000
@@ -31,7 +32,6 @@ class CopiesRecord:
         deps: What all components of the node share.
         table: Has this node's replica of the system slot, if it is a voter.
         submit: Executes a request on the system slot (`Node.submit`).
-        topology: Returns the newest topology that this node knows.
         setting: This node's ``--copies``, which counts only if the node is a founder.
     """
 
@@ -40,18 +40,18 @@ class CopiesRecord:
         deps: Dependencies,
         table: SlotTable,
         submit: Callable[[Request], Awaitable[Response]],
-        topology: Callable[[], Topology],
+        roster: Roster,
         setting: int,
     ) -> None:
         self._deps = deps
         self._table = table
         self._submit = submit
-        self._topology = topology
+        self._roster = roster
         self._setting = setting
 
     def known(self) -> int:
         """Return the choice according to this node's own disk; the default if it has none."""
-        found = self._table.read_replica(self._topology().system_slot, Get(COPIES_KEY))
+        found = self._table.read_replica(self._roster.topology.system_slot, Get(COPIES_KEY))
         return _copies_in(found) if isinstance(found, Found) else self._founders_choice()
 
     async def read(self, timeout_ms: int) -> int | None:
@@ -80,7 +80,7 @@ class CopiesRecord:
 
     async def record_founders_choice(self) -> None:
         """Record a choice that only the founders know, so that it outlasts them."""
-        while self._topology().replicas < REPLICAS_DEFAULT:
+        while self._roster.topology.replicas < REPLICAS_DEFAULT:
             copies = self._founders_choice()
             if copies == REPLICAS_DEFAULT or not await self._put(copies, TIMEOUT_MS, replace=False):
                 return
@@ -93,7 +93,7 @@ class CopiesRecord:
     def _founders_choice(self) -> int:
         if self._founding is None:
             return REPLICAS_DEFAULT
-        return founders_choice(self._founding, self._topology(), self._setting)
+        return founders_choice(self._founding, self._roster.topology, self._setting)
 
     async def _put(self, copies: int, timeout_ms: int, *, replace: bool) -> Failed | None:
         slot = self._slot()

@@ -24,7 +24,8 @@ from kvstore.errors import SetupError
 from kvstore.node.dependencies import Dependencies
 from kvstore.node.membership.copies_record import CopiesRecord
 from kvstore.node.membership.founding import ask
-from kvstore.wire.protocol import Hello, Report, ReportQuery
+from kvstore.node.roster import Roster
+from kvstore.wire.protocol import Report, ReportQuery
 
 log = get_logger(__name__)
 
@@ -53,7 +54,6 @@ class Growth:
     Args:
         deps: What all components of the node share.
         record: Has the operator's choice.
-        hello: Returns this node's handshake.
         own_report: Returns this node's report as JSON, with the history since a Unix time.
     """
 
@@ -61,12 +61,12 @@ class Growth:
         self,
         deps: Dependencies,
         record: CopiesRecord,
-        hello: Callable[[], Hello],
+        roster: Roster,
         own_report: Callable[[int], Awaitable[bytes]],
     ) -> None:
         self._deps = deps
         self._record = record
-        self._hello = hello
+        self._roster = roster
         self._own_report = own_report
 
     async def planned(self, before: Topology, joined: Topology) -> Topology:
@@ -114,7 +114,9 @@ class Growth:
     async def _report_of(self, node: Node) -> _Report | None:
         now_s = self._deps.clock.unix_ms() // 1_000
         # A node that is still joining answers only callers that name no cluster.
-        hello = msgspec.structs.replace(self._hello(), cluster_id="", takes_answers=False)
+        hello = msgspec.structs.replace(
+            self._roster.hello("node"), cluster_id="", takes_answers=False
+        )
         if node.id == hello.node:
             return msgspec.json.decode(await self._own_report(now_s), type=_Report)
         query = ReportQuery(id=1, since_s=now_s)

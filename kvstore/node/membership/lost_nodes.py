@@ -12,7 +12,6 @@ from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.survivors import held_copy
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.common.log import get_logger
-from kvstore.node.membership.old_copies import OldCopies
 from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply, Survivor
 
 log = get_logger(__name__)
@@ -22,7 +21,7 @@ def answer_loss(
     query: LossQuery,
     me: NodeId,
     epoch: int,
-    old_copies: OldCopies,
+    give_up: Callable[[list[NodeId]], None],
     table: SlotTable,
     wake: Callable[[], None],
 ) -> LossReply:
@@ -45,7 +44,7 @@ def answer_loss(
     if refusal := _refusal(accept, me, table):
         return LossReply(query.id, refusal=refusal)
     wake()
-    old_copies.give_up(accept.lost)
+    give_up(accept.lost)
     for order in accept.rescues:
         table.rescue(order)
     if accept.rescues:

@@ -110,13 +110,16 @@ def next_readdress(topology: Topology, me: NodeId, addresses: tuple[str, str]) -
     return Readdress(f"{me:012x}", *addresses)
 
 
-async def find_moved_nodes(me: Member, addresses: Iterable[str], links: PeerLinks) -> None:
+async def find_moved_nodes(
+    me: Member, hello: Hello, addresses: Iterable[str], links: PeerLinks
+) -> None:
     """Search for peers whose addresses may have changed, until all peers are connected.
 
     Each peer that answers supplies more addresses to try.
 
     Args:
         me: This node, at its new addresses.
+        hello: This node's handshake.
         addresses: The addresses to try first.
         links: Connections to the peers.
     """
@@ -124,7 +127,7 @@ async def find_moved_nodes(me: Member, addresses: Iterable[str], links: PeerLink
     while not all(links.names().values()):
         missing = [address for address, node in found.items() if not links.names().get(node)]
         met = await asyncio.gather(
-            *(_exchange_addresses(address, me, links) for address in missing)
+            *(_exchange_addresses(address, me, hello, links) for address in missing)
         )
         for address, (node, others) in zip(missing, met, strict=True):
             found[address] = node
@@ -133,7 +136,7 @@ async def find_moved_nodes(me: Member, addresses: Iterable[str], links: PeerLink
 
 
 async def _exchange_addresses(
-    address: str, me: Member, links: PeerLinks
+    address: str, me: Member, hello: Hello, links: PeerLinks
 ) -> tuple[NodeId, set[str]]:
     """Send our new address to the node at ``address``, and ask for the addresses of other peers.
 
@@ -143,7 +146,6 @@ async def _exchange_addresses(
         The id of that node, and the addresses that it lists for the peers that this node cannot
             reach. If no node answers, the id is 0 and the set is empty.
     """
-    hello = links.hello("node")
     dialler = links.dialler
     now = asyncio.get_running_loop().time
     try:

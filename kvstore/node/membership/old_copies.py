@@ -114,8 +114,6 @@ class OldCopies:
         """Set when another node has shown that this node's data is an old copy."""
         self.given_up = [node for node, start in self._remembered.items() if start == GIVEN_UP]
         """The nodes whose loss an operator has accepted."""
-        self.on_give_up: Callable[[], None] = lambda: None
-        """Called when nodes are added to `given_up`."""
         self._marked_ms = now_ms()
         self._stored_ms = self._marked_ms
         self._own_batches = 0
@@ -270,18 +268,16 @@ class OldCopies:
         if known is None or start.number != known.number:  # marks may wait for the next tick
             self.store_remembered()
 
-    def give_up(self, nodes: Iterable[NodeId]) -> None:
+    def give_up(self, nodes: Iterable[NodeId]) -> bool:
         """Record that an operator has declared these nodes permanently lost.
 
-        They must never rejoin the cluster (rule 19 of `protocol.md`).
+        They must never rejoin the cluster (rule 19 of `protocol.md`). Returns whether any is new.
         """
         new = sorted(set(nodes).difference(self.given_up))
-        if not new:
-            return
         self.given_up = [*self.given_up, *new]
         for node in new:
             self.remember(node, GIVEN_UP)
-        self.on_give_up()
+        return bool(new)
 
     def adopt(self, members: Collection[NodeId]) -> None:
         """Update the detection of outdated data directories after a change of cluster membership.

@@ -27,6 +27,7 @@ from kvstore.common.log import get_logger
 from kvstore.errors import Unavailable
 from kvstore.node.clock import Clock
 from kvstore.node.membership.topology_record import StoredTopology
+from kvstore.node.roster import Roster
 from kvstore.node.tasks import Offload
 
 log = get_logger(__name__)
@@ -42,10 +43,6 @@ READ_TIMEOUT_MS: Final = 2_000
 
 class Host(Protocol):
     """What `TopologySync` needs from its node."""
-
-    @property
-    def topology(self) -> Topology:
-        """The newest topology that the node follows."""
 
     def adopt(self, topology: Topology) -> None:
         """Replace the topology by this newer one."""
@@ -70,11 +67,13 @@ class TopologySync:
     def __init__(
         self,
         host: Host,
+        roster: Roster,
         read: Callable[[int], Awaitable[StoredTopology]],
         offload: Offload,
         clock: Clock,
     ) -> None:
         self._host = host
+        self._roster = roster
         self._read = read
         self._offload = offload
         self._clock = clock
@@ -90,7 +89,7 @@ class TopologySync:
         """Ask a peer for its topology if its gossip names a newer epoch."""
         now_ms = self._clock.now_ms()
         if (
-            epoch > self._host.topology.epoch
+            epoch > self._roster.topology.epoch
             and now_ms - self._asked_ms >= QUERY_TIMEOUT_MS
             and self._host.ask_for_topology(sender)
         ):
@@ -127,7 +126,7 @@ class TopologySync:
 
     def adopt(self, topology: Topology) -> None:
         """Adopt a committed topology if it is newer than the current one."""
-        mine = self._host.topology
+        mine = self._roster.topology
         if topology.epoch <= mine.epoch:
             return
         if (topology.cluster_id, topology.slot_count) != (mine.cluster_id, mine.slot_count):

@@ -24,24 +24,20 @@ INTERVAL_S: Final = 1.0
 
 
 class SlowCalls:
-    """Logs slow calls at a limited rate. It is off until `configure` is called.
+    """Logs slow calls at a limited rate.
 
     Args:
         slot_count: The number of slots for user keys.
+        threshold_ms: 0 turns the log off.
     """
 
-    def __init__(self, slot_count: int) -> None:
+    def __init__(self, slot_count: int, *, threshold_ms: int, shows_keys: bool) -> None:
         self._slot_count = slot_count
-        self.threshold_s = inf
+        self.threshold_s = threshold_ms / 1_000 or inf
         """Calls that take longer than this are slow."""
-        self._shows_keys = False
+        self._shows_keys = shows_keys
         self._logged_at = -inf
         self._not_logged = 0
-
-    def configure(self, threshold_ms: int, *, shows_keys: bool) -> None:
-        """Set the threshold (0 turns the log off), and whether lines have keys."""
-        self.threshold_s = threshold_ms / 1_000 or inf
-        self._shows_keys = shows_keys
 
     def add(
         self, caller: Access, ops: Sequence[Operation], results: Sequence[Result], seconds: float

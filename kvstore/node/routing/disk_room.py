@@ -7,11 +7,12 @@ clients write too.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
 from kvstore.cluster.ballot import NodeId
+from kvstore.storage.disk_space import DiskSpace
 
 ROOM_BYTES_MAX: Final = 1 << 63
 """Cap on the reported free space, so that it fits into a message.
@@ -24,20 +25,22 @@ class DiskRoom:
     """Tracks the free disk space of all nodes, as reported by gossip.
 
     Args:
-        me: This node.
-        own: Returns this node's free disk space in bytes, minus the space that must stay free.
-            Returns None if the free space is unknown.
-        disk: Identifies this node's disk; nodes on the same disk have the same number.
+        space: None if the node has no data directory.
     """
 
-    def __init__(self, me: NodeId, own: Callable[[], int | None], disk: int = 0) -> None:
+    def __init__(self, me: NodeId, space: DiskSpace | None) -> None:
         self._me = me
-        self.own = own
-        self.disk = disk
-        self._disks = {me: disk}
+        self._space = space
+        self.disk = 0 if space is None else space.disk
+        """Identifies this node's disk; nodes on the same disk have the same number."""
+        self._disks = {me: self.disk}
         self._others: dict[NodeId, int] = {}
         self._owners: Sequence[tuple[NodeId, ...]] = ()
         self._counts: Counter[NodeId] = Counter()
+
+    def own(self) -> int | None:
+        """Return this node's free disk space above its reserve, in bytes; None if it is unknown."""
+        return None if self._space is None else self._space.room_bytes
 
     def note(self, node: NodeId, room_bytes: int | None, disk: int = 0) -> None:
         """Record the free disk space that another node has gossiped; None if it is unknown.

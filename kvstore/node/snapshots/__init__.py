@@ -49,9 +49,9 @@ A continuous backup reads only what has changed since its previous snapshot (`sn
 from collections.abc import Callable
 
 from kvstore.cluster.slot_table import SlotTable
-from kvstore.cluster.topology.document import Topology
 from kvstore.node.backup_times import BackupTimes
 from kvstore.node.dependencies import Dependencies
+from kvstore.node.roster import Roster
 from kvstore.node.routing.router import Router
 from kvstore.node.snapshots.coordinator import SnapshotCoordinator
 from kvstore.node.snapshots.participant import SnapshotParticipant
@@ -67,11 +67,11 @@ class Snapshots:
         table: SlotTable,
         router: Router,
         wake: Callable[[], None],
-        topology: Callable[[], Topology],
+        roster: Roster,
     ) -> None:
         self.times = BackupTimes(deps)
         self.participant = SnapshotParticipant(deps, table, router, wake, self.times)
-        self.coordinator = SnapshotCoordinator(deps, table, topology, self.times, self.participant)
+        self.coordinator = SnapshotCoordinator(deps, table, roster, self.times, self.participant)
 
     async def answer(self, query: SnapshotQuery) -> SnapshotReply:
         """Handle a snapshot request from a backup client or from the coordinating node."""

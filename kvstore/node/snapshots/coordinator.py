@@ -1,7 +1,7 @@
 """Takes a backup snapshot: asks all nodes to hold and keep, merges their reports, and retries."""
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import count
 from math import inf
 from struct import unpack
@@ -15,6 +15,7 @@ from kvstore.cluster.topology.document import Topology
 from kvstore.common.units import counted
 from kvstore.node.backup_times import BackupTimes
 from kvstore.node.dependencies import Dependencies
+from kvstore.node.roster import Roster
 from kvstore.node.snapshots.participant import (
     DRAIN_S,
     DRAIN_WAIT_S,
@@ -115,7 +116,6 @@ class SnapshotCoordinator:
     Args:
         deps: The node's shared services, such as its clock.
         table: The replication core: the state machine of this node's slots.
-        topology: Returns the newest topology.
         times: Records when backups were taken.
         participant: This node's own part.
     """
@@ -124,12 +124,12 @@ class SnapshotCoordinator:
         self,
         deps: Dependencies,
         table: SlotTable,
-        topology: Callable[[], Topology],
+        roster: Roster,
         times: BackupTimes,
         participant: SnapshotParticipant,
     ) -> None:
         self._table = table
-        self._topology = topology
+        self._roster = roster
         self._times = times
         self._participant = participant
         self._unix_ms = deps.clock.unix_ms
@@ -139,7 +139,7 @@ class SnapshotCoordinator:
             connect_timeout=REQUEST_TIMEOUT_S,
             now=self._loop.time,
             dial=deps.dialler.connect,
-            cluster_id=topology().cluster_id,
+            cluster_id=roster.topology.cluster_id,
         )
         self._ids = count(1)
         self._first_refusal = -inf
@@ -155,7 +155,7 @@ class SnapshotCoordinator:
         until = self._loop.time() + COORDINATE_TIMEOUT_S
         why = "there is no cluster yet"
         while self._loop.time() < until:
-            topology = self._topology()
+            topology = self._roster.topology
             round_trips_ms = await self._measure([node.address for node in topology.nodes])
             begun = self._loop.time()
             snapshot, kept, found = await self._attempt_nearby_first(round_trips_ms)
@@ -186,7 +186,7 @@ class SnapshotCoordinator:
 
         Each attempt delays writes, and such a backup never ends. So the backup paces the attempts.
         """
-        topology = self._topology()
+        topology = self._roster.topology
         round_trips_ms = await self._measure([node.address for node in topology.nodes])
         snapshot, kept, found = await self._attempt_nearby_first(round_trips_ms, with_logs=True)
         if isinstance(found, str):
@@ -247,7 +247,9 @@ class SnapshotCoordinator:
         hold = HoldWrites(snapshot, limit_ms=limit_ms)
         held = await self._ask(addresses, hold, limit_ms / 2_000)
         kept = await self._ask([*held], KeepSnapshot(snapshot, with_logs), REQUEST_TIMEOUT_S)
-        return _Attempt(snapshot, kept, _merge_reports(held | kept, self._topology().slot_count))
+        return _Attempt(
+            snapshot, kept, _merge_reports(held | kept, self._roster.topology.slot_count)
+        )
 
     def _snapshot(
         self,
@@ -323,7 +325,7 @@ class SnapshotCoordinator:
     ) -> dict[str, Kept | NoSnapshot]:
         """Send a request to these nodes; return the answers that arrive in time, by address."""
         replies: Sequence[object]
-        if [node.id for node in self._topology().nodes] == [self._table.reads.ctx.me]:
+        if [node.id for node in self._roster.topology.nodes] == [self._table.reads.ctx.me]:
             # The only node may be an embedded store, which has no address to connect to.
             replies = [await self._participant.answer(SnapshotQuery(0, ask)) for _ in addresses]
         else:

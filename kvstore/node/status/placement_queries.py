@@ -25,6 +25,7 @@ from kvstore.errors import Unavailable
 from kvstore.node.dependencies import Dependencies
 from kvstore.node.membership.membership import Membership
 from kvstore.node.neighbours import Neighbours
+from kvstore.node.roster import Roster
 from kvstore.node.status.census import take_census
 from kvstore.node.status.lag import Lag
 from kvstore.node.status.move_pace import MovedSoFar, MovePace
@@ -72,24 +73,19 @@ class PlacementQueries:
     """Handles operators' requests on one node: topology, slot moves, quorums and plans.
 
     The response types are in `status.placement_records`.
-
-    Args:
-        me: This node's id.
-        deps: The node's shared services, such as its clock and storage engine.
-        table: The replication core: the state machine of this node's slots.
-        membership: Has the topology, and makes changes to it.
-        neighbours: Tracks the names and states of the nodes.
     """
 
     def __init__(
         self,
-        me: NodeId,
+        *,
         deps: Dependencies,
+        roster: Roster,
         table: SlotTable,
         membership: Membership,
         neighbours: Neighbours,
     ) -> None:
-        self._me = me
+        self._me = roster.me
+        self._roster = roster
         self._membership = membership
         self._neighbours = neighbours
         self._now_ms = deps.clock.now_ms
@@ -120,7 +116,7 @@ class PlacementQueries:
 
     def topology(self) -> TopologyStatus:
         """Return the newest topology that this node knows, in the format shown to operators."""
-        return _status(self._membership.topology)
+        return _status(self._roster.topology)
 
     async def moves(self) -> MovesStatus:
         """Return the status of the slot moves in progress."""
@@ -135,9 +131,9 @@ class PlacementQueries:
         sent_bytes_per_s, seconds_left = self._pace.estimate(
             self._progress(), bytes_left, core.pending
         )
-        slow = slow_nodes(self._table, self._neighbours, self._now_ms())
+        slow = slow_nodes(self._table, self._roster, self._neighbours, self._now_ms())
         return MovesStatus(
-            node=self._neighbours.name_of(self._me),
+            node=self._roster.name_of(self._me),
             epoch=topology.epoch,
             paused=core.paused,
             copy_bytes_per_s=core.throttle.bytes_per_s or 0,
@@ -175,7 +171,7 @@ class PlacementQueries:
         for (config, owners, nodes), slots in by_owners.items():
             led[SlotGroup(config, next_config(config, owners) is None, nodes)] += slots
         return QuorumsStatus(
-            node=self._neighbours.name_of(self._me),
+            node=self._roster.name_of(self._me),
             epoch=topology.epoch,
             led=led.total(),
             total=len(leaders),
@@ -199,7 +195,7 @@ class PlacementQueries:
             slot = table.slots[number]
             if slot is not None and not self._lag.has_new_primary(slot):
                 counts.update(usable.intersection(nodes))
-        return {self._neighbours.name_of(node): slots for node, slots in counts.items()}
+        return {self._roster.name_of(node): slots for node, slots in counts.items()}
 
     def _losses(self, topology: Topology, led: Counter[SlotGroup]) -> list[LossStatus]:
         """For each possible failure, count the slots in ``led`` that would become unavailable.
@@ -270,12 +266,12 @@ class PlacementQueries:
 
     def _own_topology(self) -> Topology:
         """Return the topology; raises `Unavailable` if it does not list this node any more."""
-        if (not_serving := self._membership.not_serving()) is not None:
+        if (not_serving := self._roster.not_serving()) is not None:
             raise Unavailable(not_serving.detail)
-        return self._membership.topology
+        return self._roster.topology
 
     def _names(self, nodes: Iterable[NodeId]) -> list[str]:
-        return list(map(self._neighbours.name_of, nodes))
+        return list(map(self._roster.name_of, nodes))
 
     def _move(self, move: Move) -> MoveStatus:
         table = self._table

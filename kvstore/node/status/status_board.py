@@ -24,6 +24,7 @@ from kvstore.node.neighbours import Neighbours
 from kvstore.node.ports.peers import Peers
 from kvstore.node.ports.quota import Quota
 from kvstore.node.recovery import has_founded_alone
+from kvstore.node.roster import Roster
 from kvstore.node.routing.router import Router
 from kvstore.node.snapshots import Snapshots
 from kvstore.node.status.health import Health
@@ -90,29 +91,14 @@ class StatusBoard:
     """Builds the status reports in which a node describes itself and its view of the cluster.
 
     Args:
-        me: This node's id.
-        deps: The node's shared services, such as its clock and storage engine.
-        table: The replication core: the state machine of this node's slots.
-        router: Provides the request counts.
-        key_count: Provides the number of keys.
-        snapshots: Provides the time of the last backup.
-        membership: Provides the topology, and the name of this node.
-        neighbours: Provides the names and states of the nodes.
-        links: Connections to the peers.
-        watching: Provides the number of watches.
-        stalls: Provides statistics on event loop stalls.
-        quota: Counts the refusals for lack of CPU time.
-        health: Provides the state of the disk.
-        security: Provides the state of the certificate.
         callers: The nodes of other clusters that connect to this node.
-        indexer: Provides the state of the ordered index.
-        backlog: Provides the backlog of compactions.
     """
 
     def __init__(
         self,
-        me: NodeId,
+        *,
         deps: Dependencies,
+        roster: Roster,
         table: SlotTable,
         router: Router,
         key_count: KeyCount,
@@ -129,7 +115,8 @@ class StatusBoard:
         indexer: Indexer,
         backlog: DiskBacklog,
     ) -> None:
-        self._me = me
+        self._me = roster.me
+        self._roster = roster
         self._membership = membership
         self._neighbours = neighbours
         self._links = links
@@ -165,7 +152,7 @@ class StatusBoard:
 
         If the topology lists a node as leaving or away, that state is returned instead.
         """
-        topology = self._membership.topology
+        topology = self._roster.topology
         known = self._neighbours.gossip_members()
         states = {listed.id: "alive" for listed in topology.nodes}
         for listed in topology.nodes:
@@ -181,7 +168,7 @@ class StatusBoard:
         The number of slots that a node leads (``slots_led``) is approximate. For example, a dead
         node is still counted as the leader of its slots until other nodes take them over.
         """
-        topology = self._membership.topology
+        topology = self._roster.topology
         now_ms = self._clock.now_ms()
         # Count only the announcements from other nodes: checking every slot takes milliseconds.
         announced = self._table.leaders.announced
@@ -206,7 +193,7 @@ class StatusBoard:
                     slots_held=0,
                     leaving=listed.state == LEAVING,
                     away=listed.state == AWAY,
-                    given_up=self._membership.is_given_up(listed.id),
+                    given_up=self._roster.is_given_up(listed.id),
                 )
             )
         return found
@@ -216,7 +203,7 @@ class StatusBoard:
 
         If this node has no replica of the slot, ``members`` and ``learners`` are empty.
         """
-        name_of = self._neighbours.name_of
+        name_of = self._roster.name_of
         leader = self._table.leader_of(slot)
         primary = name_of(leader) if leader is not None else None
         wanted = self._table.moves.wanted
@@ -274,10 +261,10 @@ class StatusBoard:
         return reason
 
     def _reason(self) -> str:
-        topology = self._membership.topology
+        topology = self._roster.topology
         if reason := self._membership.old_copies.reason:
             return reason
-        if not self._neighbours.knows(self._me):
+        if not self._roster.knows(self._me):
             return f"this node is not a member of the cluster any more (epoch {topology.epoch})"
         unled = self._count_unled(topology)
         is_brief = self._is_ready and self._clock.now_ms() - unled.since_ms < HANDOVER_GRACE_MS
@@ -326,12 +313,12 @@ class StatusBoard:
         """Return this node's status: readiness, problems, resource usage and counters."""
         table = self._table
         router = self._router
-        membership = self._membership
+        roster = self._roster
         stalls = self._stalls
-        name_of = self._neighbours.name_of
+        name_of = self._roster.name_of
         figures = process_status(
             self._me,
-            membership.name,
+            roster.name,
             self.not_ready_reason(),
             self._clock.now_ms() - self._started_ms,
             self._deps,
@@ -339,10 +326,10 @@ class StatusBoard:
         )
         held = [
             slot is not None and slot.holds_state
-            for slot in table.slots[: membership.topology.slot_count]
+            for slot in table.slots[: roster.topology.slot_count]
         ]
         mine = self.slots()
-        topology = membership.topology
+        topology = roster.topology
         callers = self._callers.recent(topology.cluster_id)
         shares_name = any(caller.cluster_name == topology.cluster_name for caller in callers)
         keys, keys_exact = self._key_count.estimate(figures.keys_estimate)
@@ -353,14 +340,14 @@ class StatusBoard:
             self._health.with_disk(figures),
             problems=[
                 *figures.problems,
-                *membership.old_copies.problems(name_of),
+                *self._membership.old_copies.problems(name_of),
                 *self._links.problems(),
                 *self._health.problems(),
                 *self._indexer.problems(),
             ],
             advice=[
                 *figures.advice,
-                *membership.arrival.advice(topology),
+                *self._membership.arrival.advice(topology),
                 *(["lacks CPU time; give it more, or add nodes"] if lacks_cpu else []),
                 *([BACKLOG_ADVICE] if self._backlog.percent else []),
             ],
@@ -374,7 +361,7 @@ class StatusBoard:
             may_be_stray=shares_name and has_founded_alone(self._deps.engine),
             displaced_peers=self._links.displaced(),
             congested_peers=self._links.congested(),
-            slow_nodes=slow_nodes(table, self._neighbours, self._clock.now_ms()),
+            slow_nodes=slow_nodes(table, roster, self._neighbours, self._clock.now_ms()),
             peer_sent_bytes_total=self._links.sent_bytes,
             watches=self._watching.count,
             loop_stalls_total=stalls.total,
@@ -422,7 +409,7 @@ class StatusBoard:
         quorum, and which have a damaged copy.
         """
         table = self._table
-        topology = self._membership.topology
+        topology = self._roster.topology
         reachable = table.reachable
         me = self._me
         usable: dict[int, bool] = {}
@@ -482,16 +469,16 @@ class StatusBoard:
         """
         damaged: defaultdict[str, list[int]] = defaultdict(list)
         for number, node in sorted(self._table.scrub.damaged_copies()):
-            damaged[self._neighbours.name_of(node)].append(number)
+            damaged[self._roster.name_of(node)].append(number)
         return dict(damaged)
 
     def down(self) -> dict[str, str]:
         """The nodes that gossip does not believe alive, by name, with their states."""
-        name_of = self._neighbours.name_of
+        name_of = self._roster.name_of
         return {
             name_of(node): member.state.name.lower()
             for node, member in self._neighbours.gossip_members().items()
-            if member.state is not MemberState.ALIVE and self._neighbours.knows(node)
+            if member.state is not MemberState.ALIVE and self._roster.knows(node)
         }
 
     def unlinked(self) -> list[str]:
@@ -504,7 +491,7 @@ class StatusBoard:
         known = self._neighbours.gossip_members()
         before_ms = self._clock.now_ms() - ARRIVAL_MS
         return [
-            self._neighbours.name_of(node)
+            self._roster.name_of(node)
             for node, up in links.items()
             if not up and node in known and self._neighbours.changed_at_ms(node) <= before_ms
         ]

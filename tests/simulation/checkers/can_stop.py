@@ -43,7 +43,7 @@ class SpareNodes:
                 needed.update(
                     n for n in members if not is_quorum(members - behind - {n}, slot.config)
                 )
-        if not needed or node.membership.not_serving() is not None:
+        if not needed or node.roster.not_serving() is not None:
             return
         configs = node.operator.quorums().configs
         everyone = {member for config in configs for members in config.sets for member in members}

@@ -15,7 +15,7 @@ from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import SetupError
 from kvstore.node.membership.founding import ClusterEntry, NoMember
 from kvstore.node.membership.old_copies import OldCopy
-from kvstore.node.node import Node
+from kvstore.node.node import Node, NodeOptions
 from kvstore.node.startup import Startup
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
@@ -163,13 +163,12 @@ class Machine:
             await startup.port.bind(self.host, PORT, "--port")  # as in `kvstore.server.process`
             if not (is_founded := startup.is_founded):
                 await startup.port.serve()
-            self.node = await Node.start(
-                startup,
-                space=space,
+            options = NodeOptions(
                 scrub_bytes_per_s=settings.scrub_bytes_per_s,
                 key_log_bytes=settings.key_log_bytes,
                 key_log_minutes=settings.key_log_minutes,
             )
+            self.node = await Node.start(startup, space=space, options=options)
             if is_founded:
                 await startup.port.serve()
 

@@ -404,7 +404,7 @@ def test_a_node_that_joins_later_knows_which_nodes_were_given_up() -> None:
         machine.replaces = machine.host
         machine.start()
     harness.until(harness.is_whole)
-    assert [m.node.membership.welcome(0).given_up for m in harness.machines] == [given_up] * 3
+    assert [m.node.roster.welcome(0).given_up for m in harness.machines] == [given_up] * 3
 
 
 def test_a_reader_of_a_lost_append_does_not_get_the_bytes_of_a_later_one() -> None:

@@ -6,7 +6,7 @@ from statistics import fmean
 import pytest
 
 from kvstore.cluster.replication.reads import Reads
-from kvstore.node.node import Node
+from kvstore.node.ports.port import Port
 from tests.simulation.runtime.calm_cluster import CalmCluster
 
 
@@ -14,7 +14,7 @@ from tests.simulation.runtime.calm_cluster import CalmCluster
 def test_a_get_after_a_rest_is_not_taken_for_the_end_of_a_freeze(monkeypatch) -> None:
     """A node at rest has one tick a second, so its clock seems to jump by a second."""
     frozen = []
-    monkeypatch.setattr(Node, "_on_freeze", lambda _, ms: frozen.append(ms))
+    monkeypatch.setattr(Port, "on_freeze", lambda _, ms: frozen.append(ms))
     cluster = CalmCluster(slot_count=16)
     db = cluster.caller.client
     cluster.call(db.put("k", 1))
