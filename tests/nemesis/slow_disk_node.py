@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.cli.main import main as kvstore_command
+from kvstore.client import core, retry_policy
 from kvstore.cluster.operations import Failed
-from kvstore.node.ports.responder import Responder
 from kvstore.node.routing import router
 from kvstore.redis.storage.store import Store
 from kvstore.storage import disk_waits
@@ -64,6 +64,7 @@ def slow_down_disk(file):
 
 def snapshot_in_slices():
     """The node commits writes between the gets, and calls each complete answer a snapshot."""
+    from kvstore.node.ports.responder import Responder  # the last release lacks it
 
     def answer_as_snapshots(responder, done, answer=Responder.answer):
         for pending in done:
@@ -92,6 +93,7 @@ PLANTS = {plant.__name__: plant for plant in (snapshot_in_slices, snapshot_from_
 def main():
     delays, plant, *command = sys.argv[1:]
     slow_down_disk(Path(delays))
+    core.ATTEMPT_S = retry_policy.ATTEMPT_S = 0.5  # so that a slow fsync outlasts an attempt
     if plant != "-":
         PLANTS[plant]()
     sys.argv = command[command.index("kvstore") :]
